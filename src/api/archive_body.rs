@@ -13,6 +13,7 @@ use axum::http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use cairnfs_backends::node::disposition_text;
+use cairnfs_volume::protocol::operations::archive::{Export, MetadataLayout};
 use cairnfs_volume::protocol::request::IntoMessage;
 use futures_util::stream::unfold;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
@@ -83,6 +84,22 @@ impl Download {
         tracing::warn!(%error, "a download failed; aborting the HTTP response");
         Some((Err(std::io::Error::other(error)), self))
     }
+}
+
+/// Returns the name under which a path in the volume is downloaded, without any extension.
+pub(crate) fn download_name(path: &[u8]) -> String {
+    let name = path.rsplit(|byte| *byte == b'/').find(|name| !name.is_empty());
+    String::from_utf8_lossy(name.unwrap_or(b"volume")).into_owned()
+}
+
+/// Responds with the CAR archive of a file or directory, under the name of that.
+pub(crate) async fn export_path(
+    provider: &Provider,
+    path: Vec<u8>,
+    layout: MetadataLayout,
+    version: Option<u8>,
+) -> Result<Response, Problem> {
+    archive(provider, &download_name(&path), |fd| Export::new(path, fd, layout, version)).await
 }
 
 /// [`download`] for a CAR archive.

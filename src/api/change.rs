@@ -11,11 +11,14 @@ use axum::http::header::LOCATION;
 use axum::http::request::Parts;
 use axum::http::{HeaderName, StatusCode};
 use axum::response::{IntoResponse, Response};
-use cairnfs_volume::protocol::request::{IntoMessage, decode};
+use cairnfs_volume::protocol::outcome::Verdict;
+use cairnfs_volume::protocol::request::decode;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::{Map, Value};
+use serde_json::Value;
+use utoipa::ToSchema;
 
+use super::action::IntoAction;
 use super::auth::{Caller, Role};
 use super::error::{Problem, ProblemCode};
 use super::jobs::{ChangeOutcome, IdempotencyKey};
@@ -47,11 +50,12 @@ impl<S: Send + Sync> FromRequestParts<S> for ChangeRequest {
 }
 
 /// A result with the `success` field that IPFS Kit clients check.
-#[derive(Serialize)]
-struct Succeeded {
+#[derive(Serialize, ToSchema)]
+pub(crate) struct Checked<T> {
+    /// False if the result reports damage or an omission, for which a command would fail.
     success: bool,
     #[serde(flatten)]
-    result: Map<String, Value>,
+    result: T,
 }
 
 impl ChangeRequest {
@@ -66,45 +70,42 @@ impl ChangeRequest {
         Self { fingerprint: Some(format!("{body:?}")), ..self }
     }
 
-    /// Like [`ChangeRequest::submit`], and adds `"success": true` to a 200 response.
+    /// Like [`ChangeRequest::submit`], and adds `success` to a 200 response.
     pub async fn submit_with_success(
         self,
         provider: &Arc<Provider>,
-        role: Role,
-        description: &str,
-        request: impl IntoMessage,
+        request: impl IntoAction,
     ) -> Result<Response, Problem> {
-        self.submit_with(provider, role, description, request, |result| {
-            Ok(Succeeded { success: true, result })
-        })
-        .await
+        let action = request.into_action()?;
+        let describe = action.describe;
+        let respond = |result: Value| {
+            let success =
+                describe(&result).is_none_or(|outcome| outcome.verdict() != Verdict::Failure);
+            Ok(Checked { success, result })
+        };
+        self.submit_with(provider, action, respond).await
     }
 
-    /// Runs `request` if the caller has `role`. Responds with 200 and the result, or with 202 and
+    /// Runs `request` if the caller may. Responds with 200 and the result, or with 202 and
     /// the job if it is still running.
     pub async fn submit(
         self,
         provider: &Arc<Provider>,
-        role: Role,
-        description: &str,
-        request: impl IntoMessage,
+        request: impl IntoAction,
     ) -> Result<Response, Problem> {
-        self.submit_with(provider, role, description, request, Ok::<Value, _>).await
+        self.submit_with(provider, request, Ok::<Value, _>).await
     }
 
     /// Like [`ChangeRequest::submit`], but `respond` converts the result for a 200 response.
     pub async fn submit_with<R: DeserializeOwned, T: Serialize>(
         self,
         provider: &Arc<Provider>,
-        role: Role,
-        description: &str,
-        request: impl IntoMessage,
+        request: impl IntoAction,
         respond: impl FnOnce(R) -> Result<T, Problem> + Send,
     ) -> Result<Response, Problem> {
-        self.caller.need(role)?;
         let fingerprint = self.fingerprint.as_deref();
         let key = self.key.as_deref().map(|key| IdempotencyKey { key, fingerprint });
-        match provider.change(&self.caller, description, request, key).await? {
+        match provider.change(&self.caller, request, key).await? {
             ChangeOutcome::Done(value) => Ok(Json(respond(decode(value)?)?).into_response()),
             ChangeOutcome::Running(job) => {
                 let location = format!("/api/jobs/{}", job.id);

@@ -17,6 +17,7 @@ use cairnfs_base::types::cid::sha256;
 use cairnfs_base::types::error::Result;
 use cairnfs_base::types::{Timestamp, hex};
 use cairnfs_volume::protocol::handler::{Handler, ProgressReport};
+use cairnfs_volume::protocol::outcome::Outcome;
 use cairnfs_volume::protocol::request::Message;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -24,6 +25,7 @@ use serde_json::Value;
 use tokio::sync::watch;
 use utoipa::ToSchema;
 
+use super::action::Action;
 use super::auth::Caller;
 use super::error::{Problem, ProblemCode};
 use super::provider::NO_CLIENT;
@@ -70,6 +72,12 @@ pub struct Job {
     pub answer: Option<Value>,
     /// Error message of a failed job, with the suggested next step.
     pub problem: Option<String>,
+    /// The name of the request, which decides the type of `answer`.
+    #[serde(skip)]
+    pub operation: String,
+    /// The outcome that `answer` reports, if any.
+    #[serde(skip)]
+    pub outcome: Option<Outcome>,
 }
 
 /// The progress of a running job.
@@ -148,10 +156,10 @@ fn now_rfc3339() -> String {
 }
 
 /// Returns the record of a job that starts now.
-fn running_job(id: String, caller: &Caller, description: &str) -> Job {
+fn running_job(id: String, caller: &Caller, action: &Action) -> Job {
     Job {
         id,
-        what: description.to_owned(),
+        what: action.label.to_owned(),
         who: caller.name.clone(),
         state: JobState::Running,
         began: now_rfc3339(),
@@ -159,6 +167,8 @@ fn running_job(id: String, caller: &Caller, description: &str) -> Job {
         progress: None,
         answer: None,
         problem: None,
+        operation: action.message.name().to_owned(),
+        outcome: None,
     }
 }
 
@@ -198,11 +208,11 @@ fn reserve_slot(entries: &mut VecDeque<JobEntry>) -> Result<(), Problem> {
 /// Runs the request of the job `id`, and records its progress and its result there.
 fn execute(
     handler: &dyn Handler,
-    message: &Message,
+    action: &Action,
     entries: &Mutex<VecDeque<JobEntry>>,
     id: &str,
 ) -> Result<Value> {
-    let result = handler.call(message, NO_CLIENT, &mut |report| {
+    let result = handler.call(&action.message, NO_CLIENT, &mut |report| {
         let ProgressReport { what, done, total } = report;
         update_job(entries, id, |job| job.progress = Some(JobProgress { what, done, total }));
     });
@@ -215,6 +225,7 @@ fn execute(
             Ok(value) => {
                 job.state = JobState::Done;
                 job.answer = Some(value.clone());
+                job.outcome = (action.describe)(value);
             }
             Err(failure) => {
                 job.state = JobState::Failed;
@@ -265,11 +276,10 @@ impl Jobs {
         &self,
         handler: &Arc<dyn Handler>,
         caller: &Caller,
-        description: &str,
-        message: Message,
+        action: Action,
         key: Option<IdempotencyKey<'_>>,
     ) -> Result<JobHandle, Problem> {
-        let request_hash = request_hash(&message, key);
+        let request_hash = request_hash(&action.message, key);
         let key = key.map(|key| ScopedKey::new(caller, key.key)).transpose()?;
 
         let mut entries = self.entries.lock();
@@ -289,7 +299,7 @@ impl Jobs {
         reserve_slot(&mut entries)?;
         let id = uuid::Uuid::now_v7().simple().to_string();
         let (sender, result_watch) = watch::channel(None);
-        let job = running_job(id.clone(), caller, description);
+        let job = running_job(id.clone(), caller, &action);
         entries.push_back(JobEntry { job, key, request_hash, result_watch: result_watch.clone() });
         debug_assert!(entries.len() <= MAX_RETAINED, "no finished job could be evicted");
         drop(entries);
@@ -298,7 +308,7 @@ impl Jobs {
         let entries = Arc::clone(&self.entries);
         let job_id = id.clone();
         tokio::task::spawn_blocking(move || {
-            let result = execute(handler.as_ref(), &message, &entries, &job_id);
+            let result = execute(handler.as_ref(), &action, &entries, &job_id);
             // `send_replace` succeeds even if no receiver is left.
             sender.send_replace(Some(result));
         });
@@ -311,11 +321,9 @@ impl Jobs {
         &self,
         handler: &Arc<dyn Handler>,
         caller: &Caller,
-        description: &str,
-        message: Message,
+        action: Action,
     ) -> Result<Job, Problem> {
-        let JobHandle { id, mut result_watch } =
-            self.begin(handler, caller, description, message, None)?;
+        let JobHandle { id, mut result_watch } = self.begin(handler, caller, action, None)?;
         // The job's state reports the outcome whether or not the wait times out.
         drop(tokio::time::timeout(SYNC_WAIT, result_watch.wait_for(Option::is_some)).await);
         self.get(&id)
@@ -330,12 +338,10 @@ impl Jobs {
         &self,
         handler: &Arc<dyn Handler>,
         caller: &Caller,
-        description: &str,
-        message: Message,
+        action: Action,
         key: Option<IdempotencyKey<'_>>,
     ) -> Result<ChangeOutcome, Problem> {
-        let JobHandle { id, mut result_watch } =
-            self.begin(handler, caller, description, message, key)?;
+        let JobHandle { id, mut result_watch } = self.begin(handler, caller, action, key)?;
         let job_end = result_watch.wait_for(Option::is_some);
         let result = match tokio::time::timeout(SYNC_WAIT, job_end).await {
             Ok(Ok(result)) => result.clone(),
@@ -386,6 +392,11 @@ mod tests {
         }
     }
 
+    fn action(command: Command) -> Action {
+        let message = command.into_message().unwrap();
+        Action { message, role: Role::Admin, label: "test", describe: |_| None }
+    }
+
     fn caller(name: &str) -> Caller {
         Caller { name: name.to_owned(), role: Role::Admin, user: None }
     }
@@ -398,8 +409,7 @@ mod tests {
             .change(
                 &handler,
                 &caller(name),
-                "test",
-                command.into_message().unwrap(),
+                action(command),
                 key.map(|key| IdempotencyKey { key, fingerprint: None }),
             )
             .await
@@ -423,9 +433,8 @@ mod tests {
         let counting = Arc::new(CountingHandler::default());
         let handler = Arc::clone(&counting) as Arc<dyn Handler>;
         let jobs = Jobs::default();
-        let JobHandle { id, mut result_watch } = jobs
-            .begin(&handler, &caller("ann"), "fetch", Command::Fetch.into_message().unwrap(), None)
-            .unwrap();
+        let JobHandle { id, mut result_watch } =
+            jobs.begin(&handler, &caller("ann"), action(Command::Fetch), None).unwrap();
         while jobs.get(&id).unwrap().progress.is_none() {
             tokio::task::yield_now().await;
         }
@@ -433,23 +442,10 @@ mod tests {
         assert_eq!(jobs.forget(&id).unwrap_err().code, ProblemCode::Busy);
 
         for _ in 1..MAX_RUNNING {
-            jobs.begin(
-                &handler,
-                &caller("ann"),
-                "fetch",
-                Command::Fetch.into_message().unwrap(),
-                None,
-            )
-            .unwrap();
+            jobs.begin(&handler, &caller("ann"), action(Command::Fetch), None).unwrap();
         }
 
-        let one_more = jobs.begin(
-            &handler,
-            &caller("ann"),
-            "fetch",
-            Command::Fetch.into_message().unwrap(),
-            None,
-        );
+        let one_more = jobs.begin(&handler, &caller("ann"), action(Command::Fetch), None);
         assert_eq!(one_more.err().unwrap().code, ProblemCode::TooMany);
 
         counting.unblock.trigger();

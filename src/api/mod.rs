@@ -4,6 +4,7 @@
 //! send commands through the [`Provider`] to the same [`Handler`] as the control socket, so each
 //! operation has one implementation.
 
+mod action;
 mod aliases;
 mod archive_body;
 mod auth;

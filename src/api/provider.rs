@@ -17,6 +17,7 @@ use quick_cache::sync::Cache;
 use serde_json::Value;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
+use super::action::{Action, IntoAction};
 use super::auth::backup_keys::BackupKeys;
 use super::auth::rate_limit::RateLimiter;
 use super::auth::user_tokens::check_change;
@@ -228,23 +229,21 @@ impl Provider {
     pub(super) async fn change(
         &self,
         caller: &Caller,
-        description: &str,
-        request: impl IntoMessage,
+        request: impl IntoAction,
         key: Option<IdempotencyKey<'_>>,
     ) -> Result<ChangeOutcome, Problem> {
-        let message = admit_change(caller, request)?;
-        self.jobs.change(&self.handler, caller, description, message, key).await
+        let action = admit_change(caller, request.into_action()?)?;
+        self.jobs.change(&self.handler, caller, action, key).await
     }
 
     /// Checks that the caller may make this change, then calls [`Jobs::run_job`].
     pub(super) async fn run_job(
         &self,
         caller: &Caller,
-        description: &str,
-        request: impl IntoMessage,
+        request: impl IntoAction,
     ) -> Result<Job, Problem> {
-        let message = admit_change(caller, request)?;
-        self.jobs.run_job(&self.handler, caller, description, message).await
+        let action = admit_change(caller, request.into_action()?)?;
+        self.jobs.run_job(&self.handler, caller, action).await
     }
 
     /// Records a change, its caller and its outcome in the audit log.
@@ -259,12 +258,14 @@ impl Provider {
     }
 }
 
-/// Returns the message for a change, unless `caller` may not request it.
-fn admit_change(caller: &Caller, request: impl IntoMessage) -> Result<Message, Problem> {
-    let message = request.into_message()?.sent_over_http();
+/// Prepares a change to run for `caller`, unless the caller may not request it.
+fn admit_change(caller: &Caller, action: Action) -> Result<Action, Problem> {
+    caller.need(action.role)?;
+    let message = action.message.sent_over_http();
     check_change(caller, &message)?;
 
     // These responses name files, which the daemon removes for a caller that is bound to a user.
     let names_files = matches!(message.name(), Heal::NAME | Trim::NAME);
-    Ok(if names_files { message.with_user(caller.user.clone()) } else { message })
+    let message = if names_files { message.with_user(caller.user.clone()) } else { message };
+    Ok(Action { message, ..action })
 }

@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use axum::http::HeaderMap;
+use cairnfs_archive::backup::keys::Credentials;
 use cairnfs_backends::node::auth::credentials::bearer_token;
 use cairnfs_base::types::cid::sha256;
 use cairnfs_volume::protocol::operations::backup::TypedKey;
@@ -47,6 +48,21 @@ impl BackupKeys {
             keys.iter_mut().find(|entry| entry.holder == holder && entry.location == location)?;
         unlocked.last_used = now;
         Some(unlocked.key.clone())
+    }
+
+    /// Returns the keys of `holder` for a request that may read any target. Such a request takes
+    /// one passphrase, which is the newest.
+    pub fn credentials(&self, holder: KeyHolder, now: Instant) -> Credentials {
+        let mut keys = self.0.lock();
+        keys.retain(|entry| now.duration_since(entry.last_used) < IDLE_LIMIT);
+
+        let mut all = Credentials::default();
+        for entry in keys.iter().filter(|entry| entry.holder == holder) {
+            let Credentials { identities, passphrase, .. } = entry.key.credentials();
+            all.identities.extend(identities);
+            all.passphrase = all.passphrase.or(passphrase);
+        }
+        all
     }
 
     /// Stores a key, in place of any that `holder` has supplied for that target before.

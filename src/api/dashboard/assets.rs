@@ -15,6 +15,9 @@ use crate::api::extract::PathParam;
 
 const SCRIPT_MEDIA_TYPE: &str = "text/javascript; charset=utf-8";
 
+/// The library that updates a page in place. It is a classic script, which defines a global.
+const IDIOMORPH_NAME: &str = "idiomorph.js";
+
 /// Number of bytes of the content's SHA-256 digest that appear in an asset's URL.
 const URL_HASH_BYTES: usize = 6;
 
@@ -37,6 +40,11 @@ const FILES: &[Asset] = &[
         content: include_str!("assets/icon.svg"),
     },
     Asset {
+        name: IDIOMORPH_NAME,
+        media_type: SCRIPT_MEDIA_TYPE,
+        content: include_str!("assets/vendor/idiomorph-0.8.0.min.js"),
+    },
+    Asset {
         name: "live.js",
         media_type: SCRIPT_MEDIA_TYPE,
         content: include_str!("assets/live.js"),
@@ -57,9 +65,13 @@ const FILES: &[Asset] = &[
 pub(super) static STYLE: LazyLock<String> = LazyLock::new(|| versioned_url("style.css"));
 /// URL of the icon.
 pub(super) static ICON: LazyLock<String> = LazyLock::new(|| versioned_url("icon.svg"));
-/// URLs of all scripts.
+/// URL of the library that `live.js` uses.
+pub(super) static IDIOMORPH: LazyLock<String> = LazyLock::new(|| versioned_url(IDIOMORPH_NAME));
+/// URLs of the dashboard's own scripts, which are modules.
 pub(super) static SCRIPTS: LazyLock<Vec<String>> = LazyLock::new(|| {
-    let scripts = FILES.iter().filter(|asset| asset.media_type == SCRIPT_MEDIA_TYPE);
+    let scripts = FILES
+        .iter()
+        .filter(|asset| asset.media_type == SCRIPT_MEDIA_TYPE && asset.name != IDIOMORPH_NAME);
     scripts.map(|script| versioned_url(script.name)).collect()
 });
 

@@ -60,6 +60,7 @@ pub(super) fn form(id: &str, fields: &Fields) -> Markup {
         h2 { "Settings" }
         p.quiet { "Changes apply immediately. An empty field restores the default." }
         form method="post" action={ "/backends/" (id) } {
+            (fields.loaded_input())
             (controls(&BASIC))
             details open[fields.has_error_in(ADVANCED)] {
                 summary { "Advanced settings" }
@@ -70,8 +71,9 @@ pub(super) fn form(id: &str, fields: &Fields) -> Markup {
     }
 }
 
-/// Returns the submitted settings that differ from those in `url`, and marks the invalid ones.
+/// Returns the settings that the user has changed from those in `url`, and marks the invalid ones.
 pub(super) fn parse_form(url: &str, fields: &mut Fields) -> BTreeMap<String, String> {
+    fields.rebase(&values(url), field_names());
     let submitted = field_names().map(|key| (key.to_owned(), fields.value(key).to_owned()));
     let changes: BTreeMap<_, _> =
         submitted.filter(|(key, value)| *value != url_setting(url, key)).collect();

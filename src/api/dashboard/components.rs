@@ -13,7 +13,7 @@ use cairnfs_base::types::error::text_on_one_line;
 use cairnfs_base::types::{ByteSize, Timestamp, grouped, path_in_url};
 use cairnfs_metadata::{PinState, Severity};
 use cairnfs_replication::BackendState;
-use cairnfs_volume::protocol::operations::pins::Pin;
+use cairnfs_volume::protocol::operations::pins::ListedPin;
 use cairnfs_volume::protocol::operations::status::report::VolumeState;
 use cairnfs_volume::protocol::operations::status::volume::Location;
 use maud::{Markup, Render, html};
@@ -163,12 +163,12 @@ pub(super) fn file_link(path: &str) -> Markup {
 
 /// Renders the name of a pin, which is a file's data together with the copies that it must have.
 /// The name consists of a link to one file with that data, and a link that shows the CID.
-pub(super) fn pin_name(pin: &Pin) -> Markup {
-    let id = pin.cid.as_deref().unwrap_or_default();
+pub(super) fn pin_name(pin: &ListedPin) -> Markup {
+    let id = &pin.details.cid;
     html! {
         @if let Some(path) = &pin.path {
             (file_link(path))
-            @if pin.files > 1 { span.quiet { " and identical files" } }
+            @if pin.details.files > 1 { span.quiet { " and identical files" } }
             " "
         }
         a.pin href={ "/pins/" (id) } { (cid(id)) }

@@ -1,4 +1,4 @@
-//! Asks before a change of policy that replaces a definition, or leaves files on no backend.
+//! Asks before a change of policy that replaces a definition, or releases copies.
 //!
 //! The question is a page of its own. Its button posts the original form again, marked as
 //! confirmed.
@@ -7,7 +7,7 @@ use axum::response::{IntoResponse, Response};
 use cairnfs_volume::protocol::operations::policy::{PolicyPreview, PolicyScope, PreviewPolicy};
 use maud::{Markup, html};
 
-use super::components::{confirm_or_cancel, file_link, sentence};
+use super::components::{confirm_or_cancel, counted, file_link, sentence};
 use super::fields::Fields;
 use super::view::View;
 use crate::api::auth::Role;
@@ -37,13 +37,18 @@ pub(super) async fn question(
         preview => Some(preview?),
     };
     let effect = match preview {
-        Some(PolicyPreview { replaces: None, files_leaving_backends: 0, .. }) => return Ok(None),
+        Some(PolicyPreview {
+            replaces: None,
+            copies_to_give_up: 0,
+            files_leaving_backends: 0,
+            ..
+        }) => return Ok(None),
         Some(preview) => describe_effect(&request, &preview),
         None => html! {
             h1 { "Save the policy without a preview?" }
             p.notice.warn {
                 "The preview takes too long. The change may replace a definition of the same name, "
-                "and a target of 1 may release the last copies of files on backends."
+                "and lower numbers may release copies."
             }
         },
     };
@@ -56,6 +61,9 @@ pub(super) async fn question(
 fn describe_effect(request: &PreviewPolicy, preview: &PolicyPreview) -> Markup {
     html! {
         (heading(request, preview))
+        @if preview.copies_to_give_up > 0 {
+            p { "This change releases " (counted(preview.copies_to_give_up, "copy", "copies")) "." }
+        }
         @if let Some(warning) = preview.last_copy_warning() {
             p.notice.bad { (sentence(&warning)) }
             p { "Among them:" }
@@ -76,13 +84,14 @@ fn heading(request: &PreviewPolicy, preview: &PolicyPreview) -> Markup {
             }
         };
     }
-    html! { h1 { "Release the last copies on backends?" } }
+    let copies =
+        if preview.files_leaving_backends > 0 { "the last copies on backends" } else { "copies" };
+    html! { h1 { "Release " (copies) "?" } }
 }
 
 fn confirmation_form(fields: &Fields, back: &str) -> Markup {
-    let form_url = back.split_once('?').map_or(back, |(path, _query)| path);
     html! {
-        form method="post" action=(form_url) {
+        form method="post" action=(back) {
             @for (name, value) in fields.pairs().iter().filter(|(name, _)| name != "do") {
                 input type="hidden" name=(name) value=(value);
             }

@@ -4,7 +4,7 @@
 
 use cairnfs_metadata::VerifyMethod;
 use cairnfs_replication::{BackendState, CopyStatus};
-use cairnfs_volume::protocol::operations::pins::{Copy, Pin};
+use cairnfs_volume::protocol::operations::pins::{Copy, PinDetails};
 use cairnfs_volume::protocol::operations::status::volume::Location;
 use maud::{Markup, html};
 
@@ -62,7 +62,7 @@ impl Outages {
     }
 
     /// Renders one badge per copy.
-    pub fn badges(&self, pin: &Pin) -> Markup {
+    pub fn badges(&self, pin: &PinDetails) -> Markup {
         html! {
             ul.copies {
                 @for copy in &pin.copies {
@@ -79,9 +79,9 @@ impl Outages {
     }
 
     /// Renders the number of reachable copies against the target.
-    pub fn count(&self, pin: &Pin) -> Markup {
+    pub fn count(&self, pin: &PinDetails) -> Markup {
         // `pin.pin` and `pin.have` are the recorded state and count, which ignore a recent outage.
-        let mut class = pin.pin.map_or("plain", |state| pin_style(state).class);
+        let mut class = pin_style(pin.pin).class;
         let mut copy_count = pin.have;
         if pin.copies.iter().any(|copy| self.affects(copy)) {
             let reachable = pin.copies.iter().filter(|copy| is_stored(copy) && !self.affects(copy));
@@ -105,7 +105,7 @@ impl Outages {
     }
 
     /// Renders each copy in detail, and the reason that any are missing.
-    pub fn table(&self, pin: &Pin) -> Markup {
+    pub fn table(&self, pin: &PinDetails) -> Markup {
         let has_reasons = pin.copies.iter().any(|copy| !copy.reason.is_empty());
         let columns = ["Backend", "State", "Last checked", "Verification", "Reason"];
         let column_count = if has_reasons { columns.len() } else { columns.len() - 1 };

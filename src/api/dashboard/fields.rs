@@ -2,14 +2,23 @@
 //!
 //! A handler reads the submitted values from [`Fields`] and marks the invalid ones there. It then
 //! renders the form again from the same value, so the user sees their input beside each error.
+//!
+//! A form that edits saved values carries them in a hidden field, as they were when it was loaded.
+//! That tells what the user has changed from what has been changed elsewhere since.
+
+use maud::{Markup, html};
+use std::collections::BTreeSet;
 
 use axum::Form;
 use axum::extract::{FromRequest, Request};
 use percent_encoding::percent_decode_str;
-use url::form_urlencoded::Serializer;
+use url::form_urlencoded::{self, Serializer};
 
 use super::response::ErrorPage;
 use crate::api::error::{Problem, ProblemCode};
+
+/// The hidden field that holds the values with which a form was loaded.
+const LOADED: &str = "loaded";
 
 /// Name-value pairs in form order, from the body of a `POST` or the query of a `GET`. Names may
 /// repeat.
@@ -41,6 +50,58 @@ impl Fields {
     pub fn of<'n>(values: impl IntoIterator<Item = (&'n str, String)>) -> Self {
         let values = values.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
         Self { values, errors: Vec::new() }
+    }
+
+    /// Renders the hidden field that [`Fields::rebase`] reads. A form that shows submitted values is
+    /// marked as edited, so that `live.js` leaves it alone.
+    pub fn loaded_input(&self) -> Markup {
+        let submitted = self.raw(LOADED);
+        html! {
+            input type="hidden" name=(LOADED) value=(submitted.map_or_else(|| self.encode(), str::to_owned))
+                data-edited[submitted.is_some()];
+        }
+    }
+
+    fn encode(&self) -> String {
+        Serializer::new(String::new()).extend_pairs(&self.values).finish()
+    }
+
+    /// Returns the trimmed values of `name`, in an order that does not depend on the form's.
+    fn value_set(&self, name: &str) -> BTreeSet<&str> {
+        let named = self.values.iter().filter(|(key, _)| key == name);
+        named.map(|(_, value)| value.trim()).filter(|value| !value.is_empty()).collect()
+    }
+
+    /// Returns whether `name` has other values here than in `other`.
+    pub fn differs_from(&self, other: &Self, name: &str) -> bool {
+        self.value_set(name) != other.value_set(name)
+    }
+
+    /// Brings a submitted form up to date with the values that are `saved` now. Each of `names` that
+    /// the user has not edited takes the saved value. One that was changed on both sides is marked,
+    /// and is accepted if the form is submitted again.
+    pub fn rebase<'n>(&mut self, saved: &Self, names: impl IntoIterator<Item = &'n str>) {
+        let encoded = self.raw(LOADED).map_or_else(|| saved.encode(), str::to_owned);
+        let values = form_urlencoded::parse(encoded.as_bytes()).into_owned().collect();
+        let loaded = Self { values, errors: Vec::new() };
+
+        for name in names {
+            let saved_values = saved.values_of(name);
+            if !self.differs_from(&loaded, name) {
+                self.remove(name);
+                self.values.extend(saved_values.into_iter().map(|value| (name.to_owned(), value)));
+            } else if saved.differs_from(&loaded, name) && saved.differs_from(self, name) {
+                let change = match saved_values.join(", ").as_str() {
+                    "" => "cleared".to_owned(),
+                    text => format!("set to `{text}`"),
+                };
+                let advice = "save again to replace that";
+                self.reject(name, format!("this was {change} after you opened the page; {advice}"));
+            }
+        }
+
+        self.remove(LOADED);
+        self.values.push((LOADED.to_owned(), saved.encode()));
     }
 
     /// Returns the first value of `name` as it was typed.
@@ -128,5 +189,41 @@ impl Fields {
     pub fn unknown(&self) -> ErrorPage {
         let text = format!("unknown action `{}`", self.value("do").escape_debug());
         Problem::new(ProblemCode::Usage, text).hint("go back and use a button on the page").into()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn form(a: &str, b: &str) -> Fields {
+        Fields::of([("a", a.to_owned()), ("b", b.to_owned())])
+    }
+
+    fn submitted(a: &str, b: &str, loaded: &Fields) -> Fields {
+        let mut fields = form(a, b);
+        fields.values.push((LOADED.to_owned(), loaded.encode()));
+        fields
+    }
+
+    #[test]
+    fn unedited_field_takes_the_saved_value() {
+        let mut fields = submitted("mine", "2", &form("1", "2"));
+        fields.rebase(&form("1", "theirs"), ["a", "b"]);
+        assert!(fields.is_valid());
+        assert_eq!([fields.value("a"), fields.value("b")], ["mine", "theirs"]);
+    }
+
+    #[test]
+    fn field_changed_on_both_sides_is_rejected_once() {
+        let saved = form("theirs", "2");
+        let mut fields = submitted("mine", "2", &form("1", "2"));
+        fields.rebase(&saved, ["a", "b"]);
+        assert!(fields.error("a").unwrap().contains("`theirs`"));
+
+        fields.errors.clear();
+        fields.rebase(&saved, ["a", "b"]);
+        assert!(fields.is_valid());
+        assert_eq!(fields.value("a"), "mine");
     }
 }

@@ -89,7 +89,7 @@ impl<'a> Input<'a> {
     }
 
     /// Renders one checkbox per value.
-    pub fn checkboxes(self, fields: &Fields, values: &[&str]) -> Markup {
+    pub fn checkboxes(self, fields: &Fields, values: &[String]) -> Markup {
         let chosen = fields.values_of(self.name);
         html! {
             fieldset aria-describedby=(self.described_by(fields)) {

@@ -1,16 +1,18 @@
 //! The web dashboard: server-rendered pages that work without JavaScript.
 //!
-//! A page handler gets typed command responses ([`super::answers`]) from its [`view::View`] and
-//! passes it the markup of the page body; `?` turns a problem into an error page. See `overview`
-//! for an example. A form posts to its own page, which runs the change as a job and redirects to
-//! show the result ([`view::View::change`]). An invalid value renders the form again, with the
-//! field marked ([`fields::Fields::reject`]). The auth middleware rejects cross-origin posts.
+//! A page handler gets typed responses from its [`view::View`] and passes it the markup of the page
+//! body; `?` turns a problem into an error page. See `overview` for an example. A form posts to its
+//! own page, which runs the change as a job and redirects to show the result
+//! ([`view::View::change`]). An invalid value renders the form again, with the field marked
+//! ([`fields::Fields::reject`]). The auth middleware rejects cross-origin posts.
 //!
 //! Styles and scripts live in `assets` because the Content Security Policy forbids inline code.
-//! Scripts are progressive enhancements: `live.js` refreshes the elements that have `data-live` and
-//! an id.
+//! Scripts are progressive enhancements. An element that shows the volume's state has an id and one
+//! of two attributes, for `live.js`:
+//!
+//! - `data-live`: it is fetched again every few seconds, and updated in place.
+//! - `data-dated`: fetching it is costly, so the page says at the top when it has become old.
 
-mod action;
 mod assets;
 mod backend_form;
 mod chart;
@@ -19,6 +21,7 @@ mod confirm_policy;
 mod copies;
 mod fields;
 mod input;
+mod next_step;
 mod outcome;
 mod pages;
 mod reports;

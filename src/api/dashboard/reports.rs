@@ -156,19 +156,16 @@ pub(super) fn loss(report: &LossReport) -> Markup {
     }
 }
 
-/// Renders the result of a policy dry run.
+/// Renders the number of pins in each state, after and before a change of policy.
 pub(super) fn preview(report: &PolicyPreview) -> Markup {
     let PolicyPreview { before, after, .. } = report;
     let change = |before: u64, after: u64| format!("{} (now {})", grouped(after), grouped(before));
     html! {
-        p { "Preview only: nothing has changed. With this policy, the pins would be:" }
         dl.said {
             (fact("Below minimum", change(before.below_min, after.below_min)))
             (fact("Below target", change(before.below_target, after.below_target)))
             (fact("At target", change(before.at_target, after.at_target)))
             (fact("Above maximum", change(before.over_max, after.over_max)))
-            (fact("To upload", upload_size(report.copies_to_make, report.bytes_to_send)))
-            (fact("To release", counted(report.copies_to_give_up, "copy", "copies")))
         }
     }
 }

@@ -7,11 +7,12 @@ use axum::http::{HeaderMap, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 
+use super::pages::backends::{add, detail, drain, list, moves};
 use super::pages::backups::{create, schedules, target};
-use super::pages::past::{browse, deleted, restore, trash, versions};
+use super::pages::past::{browse, deleted, history, restore, trash};
 use super::pages::{
-    activity, add_backend, backend, backends, cluster, drain, events, file, file_edits, files,
-    ignore, overview, pin, pins, policies, reference, sign_in, snapshots, trends,
+    activity, cluster, events, file, file_edits, files, ignore, overview, pin, pins, policies,
+    reference, sign_in, snapshots, trends, upload,
 };
 use super::response::ErrorPage;
 use crate::api::auth::middleware::wants_page;
@@ -32,7 +33,12 @@ pub(crate) fn router() -> Router<Arc<Provider>> {
     Router::new()
         .route("/", get(overview::overview))
         .route("/files", get(files::files).post(files::upload))
-        .route("/files/folder", get(file_edits::new_folder_form).post(file_edits::create_folder))
+        .route(
+            "/files/folder",
+            get(file_edits::new_folder_form)
+                .post(file_edits::create_folder)
+                .put(upload::ensure_folder),
+        )
         .route("/files/rename", get(file_edits::rename_form).post(file_edits::rename))
         .route("/files/delete", get(file_edits::delete_form).post(file_edits::delete))
         .route("/file", get(file::file).post(file::change))
@@ -44,18 +50,20 @@ pub(crate) fn router() -> Router<Arc<Provider>> {
         .route("/backups/new", get(create::form_page).post(create::create))
         .route("/backups/download", get(target::download))
         .route("/backups/target", get(target::target).post(target::change))
-        .route("/versions", get(versions::versions).post(restore::restore))
-        .route("/restore", get(restore::preview_page))
+        .route("/versions", get(history::history))
+        .route("/versions/download", get(history::download))
+        .route("/restore", get(restore::preview_page).post(restore::restore))
         .route("/deleted", get(deleted::deleted))
         .route("/past", get(browse::browse))
         .route("/trash", get(trash::trash).post(trash::restore))
         .route("/cluster", get(cluster::cluster).post(cluster::change))
-        .route("/backends", get(backends::backends).post(backends::change))
-        // This is not below `/backends/`, where it would hide the page of a backend with that ID.
-        .route("/add-backend", get(add_backend::choose).post(add_backend::add))
-        .route("/backends/{id}", get(backend::backend).post(backend::change))
+        .route("/backends", get(list::backends).post(list::change))
+        // These are not below `/backends/`, where they would hide the page of a backend with that ID.
+        .route("/add-backend", get(add::choose).post(add::add))
+        .route("/move", get(moves::page).post(moves::change))
+        .route("/backends/{id}", get(detail::backend).post(detail::change))
         .route("/backends/{id}/drain", get(drain::preview_page))
-        .route("/backends/{id}/remove", get(backend::removal))
+        .route("/backends/{id}/remove", get(detail::removal))
         .route("/policies/ignore", get(ignore::rules).post(ignore::change))
         .route("/policies", get(policies::policies).post(policies::change))
         .route("/activity", get(activity::activity).post(activity::change))

@@ -239,6 +239,7 @@ pub(super) fn form(fields: &Fields) -> Markup {
     html! {
         p.quiet { "Enter durations like 90s, 15m or 7d, and sizes like 500 GB or 1.5 TiB." }
         form method="post" action="/policies" {
+            (fields.loaded_input())
             (controls(BASIC))
             details open[fields.has_error_in(ADVANCED.iter().map(|setting| setting.input.name))] {
                 summary { "Advanced settings" }
@@ -258,6 +259,8 @@ fn parse_value(key: &str, kind: Kind, text: &str) -> Result<String> {
 
 /// Returns the request that applies the changed values, and marks the invalid ones.
 pub(super) fn parse_form(fields: &mut Fields, current: &VolumeSettings) -> SetSettings {
+    fields.rebase(&values(current), all_settings().map(|setting| setting.input.name));
+
     let mut values = BTreeMap::new();
     for Setting { input, kind } in all_settings() {
         let Some(text) = fields.raw(input.name).map(str::trim) else { continue };

@@ -6,22 +6,24 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Instant;
 
 use axum::extract::FromRequestParts;
 use axum::http::header::LOCATION;
 use axum::http::request::Parts;
 use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse, Response};
+use cairnfs_archive::backup::keys::Credentials;
 use cairnfs_base::types::{Timestamp, printable};
 use cairnfs_volume::protocol::operations::status::report::ListBackends;
-use cairnfs_volume::protocol::request::{IntoMessage, Request};
+use cairnfs_volume::protocol::request::Request;
 use maud::{DOCTYPE, Markup, html};
 
-use super::action::Action;
 use super::components::unix_moment;
 use super::copies::Outages;
 use super::response::{ErrorPage, FormResult};
 use super::{assets, outcome};
+use crate::api::action::IntoAction;
 use crate::api::auth::backup_keys::KeyHolder;
 use crate::api::auth::middleware::session_cookie;
 use crate::api::auth::user_tokens::check_route;
@@ -103,7 +105,7 @@ const REFRESH_CHOICES: [(&str, &str); 4] =
     [("5", "every 5 s"), ("30", "every 30 s"), ("300", "every 5 min"), ("0", "never")];
 
 /// The value of the choice that is preselected.
-const DEFAULT_REFRESH_SECONDS: &str = "30";
+const DEFAULT_REFRESH_SECONDS: &str = "5";
 
 /// The context of one page request, which axum extracts for each handler of the dashboard.
 pub(super) struct View {
@@ -159,19 +161,18 @@ impl View {
     }
 
     /// Starts a change as a job, if the caller's role allows it. The job may still be running.
-    pub async fn run(&self, action: Action, request: impl IntoMessage) -> Result<Job, Problem> {
-        self.caller.need(action.role())?;
-        self.provider.run_job(&self.caller, action.label(), request).await
+    pub async fn run(&self, request: impl IntoAction) -> Result<Job, Problem> {
+        self.provider.run_job(&self.caller, request).await
     }
 
     /// Runs a change and redirects to `back`, which shows the result.
-    pub async fn change(
-        &self,
-        action: Action,
-        request: impl IntoMessage,
-        back: &str,
-    ) -> FormResult {
-        Ok(Self::redirect(back, &[self.run(action, request).await?]))
+    pub async fn change(&self, request: impl IntoAction, back: &str) -> FormResult {
+        Ok(Self::redirect(back, &[self.run(request).await?]))
+    }
+
+    /// Returns the keys of the backups that the caller has unlocked.
+    pub fn backup_keys(&self) -> Credentials {
+        self.provider.backup_keys.credentials(self.holder, Instant::now())
     }
 
     /// Redirects to `page`, which shows the results of `jobs`.
@@ -243,10 +244,14 @@ impl<'a> Layout<'a> {
                     title { (title) @if let Some(name) = &name { " · " (name) } " · Cairn" }
                     link rel="stylesheet" href=(assets::STYLE.as_str());
                     link rel="icon" type="image/svg+xml" href=(assets::ICON.as_str());
+                    script defer src=(assets::IDIOMORPH.as_str()) {}
                     @for script in assets::SCRIPTS.iter() { script type="module" src=(script) {} }
                 }
                 body {
                     a.skip href="#main" { "Skip to main content" }
+                    @if is_signed_in {
+                        p #stale role="alert" hidden { span {} " " a href="" { "Reload" } }
+                    }
                     header {
                         a.brand href="/" {
                             img src=(assets::ICON.as_str()) alt="" width="24" height="24";

@@ -10,7 +10,7 @@ use axum::extract::State;
 use axum::response::Response;
 use axum::{Extension, Json};
 use cairnfs_backends::BackendSpec;
-use cairnfs_volume::protocol::operations::archive::ExportBackend;
+use cairnfs_volume::protocol::operations::archive::{ExportBackend, NEWEST_CAR_VERSION};
 use cairnfs_volume::protocol::operations::backend::membership::{
     AddBackend, AddedBackend, AdoptionReport, BackendTestReport, ImportBackend, RecoverBackend,
     RecoveredBackend, RemoveBackend, RemovedBackend, SetBackend, SetReadOnly, TestBackend,
@@ -19,13 +19,13 @@ use cairnfs_volume::protocol::operations::backend::migration::{DrainBackend, Dra
 use cairnfs_volume::protocol::operations::queue::{PauseQueue, ResumeQueue};
 use cairnfs_volume::protocol::operations::status::report::ListBackends;
 use cairnfs_volume::protocol::operations::status::volume::Location;
-use cairnfs_volume::protocol::request::IntoMessage;
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 
 use super::ipfs_kit::backend::BackendDescription;
 use super::ipfs_kit::fields::check_action;
 use super::types::{JsonResult, ProviderState};
+use crate::api::action::IntoAction;
 use crate::api::archive_body::archive;
 use crate::api::auth::{Caller, Role};
 use crate::api::change::ChangeRequest;
@@ -48,7 +48,7 @@ pub(super) async fn add(
 ) -> Result<Response, Problem> {
     change.need(Role::Admin)?;
     let request = AddBackend { url: backend.validate(None)?.into_url()? };
-    change.submit_with_success(&provider, Role::Admin, "add a backend", request).await
+    change.submit_with_success(&provider, request).await
 }
 
 /// Add a backend with this ID. Without an address, change the settings of an existing one (admin).
@@ -63,36 +63,23 @@ pub(super) async fn add_or_change(
     let backend = backend.validate(Some(id.clone()))?;
     if backend.url.is_none() && !backend.settings.is_empty() {
         let request = SetBackend { id, values: backend.settings };
-        change.submit_with_success(&provider, Role::Admin, "configure a backend", request).await
+        change.submit_with_success(&provider, request).await
     } else {
         let request = AddBackend { url: backend.into_url()? };
-        change.submit_with_success(&provider, Role::Admin, "add a backend", request).await
+        change.submit_with_success(&provider, request).await
     }
 }
 
-/// The backend to test.
-#[derive(Debug, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-#[schema(as = Tested)]
-pub(super) struct TestBackendRequest {
-    /// Backend URL, as for adding a backend.
-    url: String,
-    /// Initialize the backend if necessary, as adding it would.
-    #[serde(default)]
-    make: bool,
-}
-
 /// Test and time write, read, list and delete operations on a backend before adding it (admin).
-#[utoipa::path(post, path = "/api/replication/test-backend", tag = "backends", request_body = TestBackendRequest, responses((status = 200, body = BackendTestReport), (status = 202, body = Job)))]
+#[utoipa::path(post, path = "/api/replication/test-backend", tag = "backends", request_body = TestBackend, responses((status = 200, body = BackendTestReport), (status = 202, body = Job)))]
 pub(super) async fn test_url(
     State(provider): ProviderState,
     change: ChangeRequest,
-    JsonBody(TestBackendRequest { url, make }): JsonBody<TestBackendRequest>,
+    JsonBody(request): JsonBody<TestBackend>,
 ) -> Result<Response, Problem> {
     change.need(Role::Admin)?;
-    BackendSpec::refuse_relative(&url).map_err(usage)?;
-    let request = TestBackend { url, make };
-    change.submit(&provider, Role::Admin, "test a backend URL", request).await
+    BackendSpec::refuse_relative(&request.url).map_err(usage)?;
+    change.submit(&provider, request).await
 }
 
 /// Get a backend.
@@ -133,6 +120,7 @@ pub(super) async fn set(
     PathParam(id): PathParam,
     JsonBody(settings): JsonBody<BackendSettings>,
 ) -> Result<Response, Problem> {
+    change.need(Role::Admin)?;
     check_action(settings.action.as_deref(), &["update"])?;
     let values = match (settings.settings, settings.backend_config) {
         (values, None) => values,
@@ -149,18 +137,18 @@ pub(super) async fn set(
 
     // Each field is a separate operation, and a job runs only one.
     let request = match (settings.read_only, settings.paused, values) {
-        (Some(read_only), None, None) => SetReadOnly { id, off: !read_only }.into_message()?,
-        (None, Some(true), None) => PauseQueue { backend: Some(id) }.into_message()?,
-        (None, Some(false), None) => ResumeQueue { backend: Some(id) }.into_message()?,
+        (Some(read_only), None, None) => SetReadOnly { id, off: !read_only }.into_action()?,
+        (None, Some(true), None) => PauseQueue { backend: Some(id) }.into_action()?,
+        (None, Some(false), None) => ResumeQueue { backend: Some(id) }.into_action()?,
         (None, None, Some(values)) if !values.is_empty() => {
-            SetBackend { id, values }.into_message()?
+            SetBackend { id, values }.into_action()?
         }
         _ => {
             let text = "specify one of read_only, paused or settings";
             return Err(Problem::new(ProblemCode::Usage, text));
         }
     };
-    change.submit_with_success(&provider, Role::Admin, "configure a backend", request).await
+    change.submit_with_success(&provider, request).await
 }
 
 /// Options for removing a backend.
@@ -183,7 +171,7 @@ pub(super) async fn remove(
     QueryParams(RemoveBackendParams { force }): QueryParams<RemoveBackendParams>,
 ) -> Result<Response, Problem> {
     let request = RemoveBackend { id, force };
-    change.submit_with_success(&provider, Role::Admin, "remove a backend", request).await
+    change.submit_with_success(&provider, request).await
 }
 
 /// Options for draining a backend.
@@ -205,7 +193,7 @@ pub(super) async fn drain(
     JsonBody(DrainRequest { stop }): JsonBody<DrainRequest>,
 ) -> Result<Response, Problem> {
     let request = DrainBackend { id, stop, wait: false };
-    change.submit(&provider, Role::Admin, "drain a backend", request).await
+    change.submit(&provider, request).await
 }
 
 /// Return a backend to service: probe it now, clear its failures and verify its copies (operator).
@@ -216,7 +204,7 @@ pub(super) async fn recover(
     PathParam(id): PathParam,
 ) -> Result<Response, Problem> {
     let request = RecoverBackend { id, wait: false };
-    change.submit(&provider, Role::Operator, "recover a backend", request).await
+    change.submit(&provider, request).await
 }
 
 /// Options for adopting data that is already on a backend.
@@ -238,7 +226,11 @@ pub(super) async fn import(
     JsonBody(BackendImportRequest { dry_run }): JsonBody<BackendImportRequest>,
 ) -> Result<Response, Problem> {
     let request = ImportBackend { id, folder: None, dry_run };
-    change.submit(&provider, Role::Admin, "import from a backend", request).await
+    change.submit(&provider, request).await
+}
+
+fn newest_version() -> u8 {
+    NEWEST_CAR_VERSION
 }
 
 /// Options for exporting a backend.
@@ -247,7 +239,7 @@ pub(super) async fn import(
 #[schema(as = Exporting)]
 pub(super) struct BackendExportRequest {
     /// CAR format version: 1, or 2 (includes an index).
-    #[serde(default = "super::car::newest_version")]
+    #[serde(default = "newest_version")]
     #[schema(minimum = 1, maximum = 2)]
     version: u8,
     /// IPFS Kit: must be `car`.
@@ -267,7 +259,6 @@ pub(super) async fn export(
 ) -> Result<Response, Problem> {
     let BackendExportRequest { version, export_format, action } = body;
     caller.need_all_files()?;
-    super::car::check_version(version)?;
     check_action(action.as_deref(), &["export"])?;
     if export_format.is_some_and(|format| format != "car") {
         return Err(usage("export_format must be `car`: an export contains the data, not a list")
@@ -289,5 +280,5 @@ pub(super) async fn test(
     }
     let Json(Location { url, .. }) = show(State(provider.clone()), PathParam(id)).await?;
     let request = TestBackend { url, make: false };
-    change.submit(&provider, Role::Operator, "test a backend", request).await
+    change.submit(&provider, request).await
 }

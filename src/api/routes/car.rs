@@ -5,30 +5,17 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
-use cairnfs_volume::protocol::operations::archive::{Export, MetadataLayout};
+use cairnfs_volume::protocol::operations::archive::MetadataLayout;
 use cairnfs_volume::protocol::operations::info::Info;
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 
 use super::types::ProviderState;
-use crate::api::archive_body::archive;
+use crate::api::archive_body::export_path;
 use crate::api::auth::Caller;
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::{JsonBody, QueryParams, VolumePath};
 use crate::api::receive::{receive, write_all};
-
-/// Returns the newest CAR version, which is the default of a backend's export.
-pub(super) fn newest_version() -> u8 {
-    2
-}
-
-/// Rejects an unsupported CAR version.
-pub(super) fn check_version(version: u8) -> Result<(), Problem> {
-    if !(1..=newest_version()).contains(&version) {
-        return Err(Problem::new(ProblemCode::Usage, "version must be 1 or 2"));
-    }
-    Ok(())
-}
 
 /// The path to export and the archive options.
 #[derive(Debug, Deserialize, ToSchema)]
@@ -71,10 +58,7 @@ pub(super) async fn export(
     caller.need_all_files()?;
     let layout = request.layout()?;
     let ExportRequest { path, version, .. } = request;
-    if let Some(version) = version {
-        check_version(version)?;
-    }
-    archive(&provider, "export", |fd| Export::new(path.into_bytes(), fd, layout, version)).await
+    export_path(&provider, path.into_bytes(), layout, version).await
 }
 
 /// The destination of an import.

@@ -14,7 +14,7 @@ use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use cairnfs_volume::protocol::handler::Expected;
-use cairnfs_volume::protocol::operations::files::{FileListing, ListFiles, Tree};
+use cairnfs_volume::protocol::operations::files::{FileListing, ListFiles};
 use cairnfs_volume::protocol::operations::http::{CheckRemoval, RemovalPreview};
 use cairnfs_volume::protocol::operations::info::{GetInfo, Info};
 use percent_encoding::percent_decode_str;
@@ -72,7 +72,7 @@ pub(super) struct TreeParams {
 
 /// List a directory, with the copies of each entry. A page of search results may be empty even
 /// though more pages follow.
-#[utoipa::path(get, path = "/api/tree", tag = "files", params(TreeParams), responses((status = 200, body = Tree)))]
+#[utoipa::path(get, path = "/api/tree", tag = "files", params(TreeParams), responses((status = 200, body = FileListing)))]
 pub(super) async fn tree(
     State(provider): ProviderState,
     Extension(caller): Extension<Caller>,

@@ -139,7 +139,7 @@ pub(super) async fn promote(
     PathParam(id): PathParam,
 ) -> Result<Response, Problem> {
     let request = PromoteNode { node: Some(id), force: false };
-    change.submit(&provider, Role::Admin, "promote a node", request).await
+    change.submit(&provider, request).await
 }
 
 /// Remove a node from the cluster. A leader hands over first (admin).
@@ -149,7 +149,7 @@ pub(super) async fn leave(
     change: ChangeRequest,
     PathParam(id): PathParam,
 ) -> Result<Response, Problem> {
-    change.submit(&provider, Role::Admin, "remove a node", LeaveCluster { node: Some(id) }).await
+    change.submit(&provider, LeaveCluster { node: Some(id) }).await
 }
 
 /// Tests one storage node. A failure is part of the result, so that it does not hide the others.

@@ -1,7 +1,7 @@
 //! The route for maintenance operations such as heal, scrub and migrate.
 //!
 //! One route serves them all. The `operation` field of the body selects an [`Operation`], which
-//! decides the role that the caller needs and the request that runs as a job.
+//! decides the request that runs as a job.
 
 use axum::extract::State;
 use axum::response::Response;
@@ -10,14 +10,13 @@ use cairnfs_volume::protocol::operations::backend::migration::{Migrate, Rebalanc
 use cairnfs_volume::protocol::operations::maintenance::WriteCheckpoint;
 use cairnfs_volume::protocol::operations::pins::{MapPins, VerifyPins, What};
 use cairnfs_volume::protocol::operations::queue::{PauseQueue, ResumeQueue};
-use cairnfs_volume::protocol::request::{IntoMessage, Message};
 use serde::Deserialize;
 use utoipa::ToSchema;
 
 use super::types::ProviderState;
-use crate::api::auth::Role;
+use crate::api::action::{Action, IntoAction};
 use crate::api::change::ChangeRequest;
-use crate::api::error::{Problem, usage};
+use crate::api::error::Problem;
 use crate::api::extract::JsonBody;
 use crate::api::jobs::Job;
 use crate::api::quantity::Quantity;
@@ -107,73 +106,35 @@ pub(super) enum Operation {
 }
 
 impl Operation {
-    /// Returns the lowest role that may run the operation.
-    fn role(&self) -> Role {
-        match self {
-            Self::Rebalance { .. } | Self::Migrate { .. } => Role::Admin,
-            Self::Heal { .. }
-            | Self::Scrub { .. }
-            | Self::Trim { .. }
-            | Self::Pause { .. }
-            | Self::Resume { .. }
-            | Self::Checkpoint {}
-            | Self::SimulateLoss { .. }
-            | Self::Map { .. } => Role::Operator,
-        }
-    }
-
-    /// Returns the description of the operation's job.
-    fn description(&self) -> &'static str {
-        match self {
-            Self::Heal { .. } => "heal",
-            Self::Scrub { .. } => "scrub",
-            Self::Trim { .. } => "trim",
-            Self::Pause { .. } => "pause",
-            Self::Resume { .. } => "resume",
-            Self::Checkpoint {} => "checkpoint",
-            Self::SimulateLoss { .. } => "simulate loss",
-            Self::Map { .. } => "map",
-            Self::Rebalance { .. } => "rebalance",
-            Self::Migrate { .. } => "migrate",
-        }
-    }
-
     /// Validates the fields and converts them to the request of the operation.
-    fn into_request(self) -> Result<Message, Problem> {
+    fn into_request(self) -> Result<Action, Problem> {
         let path_bytes = |path: Option<String>| path.map(String::into_bytes);
-        let message = match self {
+        let action = match self {
             Self::Heal { backend, path, off_machine, wait } => {
-                if off_machine && (backend.is_some() || path.is_some()) {
-                    return Err(usage("off_machine cannot be combined with backend or path"));
-                }
-                Heal { backend, path: path_bytes(path), wait, off_machine }.into_message()
+                Heal { backend, path: path_bytes(path), wait, off_machine }.into_action()
             }
             Self::Scrub { backend, path, audit, older_than_s } => {
                 let selectors = vec![What::Path(path_bytes(path).unwrap_or_default())];
                 let older_s = older_than_s.map(|age| age.seconds("older_than_s")).transpose()?;
-                VerifyPins { of: selectors, backend, audit, older_s, wait: true }.into_message()
+                VerifyPins { of: selectors, backend, audit, older_s, wait: true }.into_action()
             }
-            Self::Trim { wait } => Trim { wait }.into_message(),
-            Self::Pause { backend } => PauseQueue { backend }.into_message(),
-            Self::Resume { backend } => ResumeQueue { backend }.into_message(),
-            Self::Checkpoint {} => WriteCheckpoint { base: false, now: true }.into_message(),
-            Self::SimulateLoss { backends } => SimulateLoss { ids: backends }.into_message(),
+            Self::Trim { wait } => Trim { wait }.into_action(),
+            Self::Pause { backend } => PauseQueue { backend }.into_action(),
+            Self::Resume { backend } => ResumeQueue { backend }.into_action(),
+            Self::Checkpoint {} => WriteCheckpoint { base: false, now: true }.into_action(),
+            Self::SimulateLoss { backends } => SimulateLoss { ids: backends }.into_action(),
             Self::Map { path } => {
-                MapPins { path: path_bytes(path).unwrap_or_default() }.into_message()
-            }
-            Self::Rebalance { dry_run: true, stop: true }
-            | Self::Migrate { dry_run: true, stop: true, .. } => {
-                return Err(usage("dry_run and stop are mutually exclusive"));
+                MapPins { path: path_bytes(path).unwrap_or_default() }.into_action()
             }
             Self::Rebalance { dry_run, stop } => {
-                Rebalance { wait: false, dry_run, stop }.into_message()
+                Rebalance { wait: false, dry_run, stop }.into_action()
             }
             Self::Migrate { from, to, path, dry_run, stop } => {
                 Migrate { from, to, path: path_bytes(path), wait: false, dry_run, stop }
-                    .into_message()
+                    .into_action()
             }
         };
-        Ok(message?)
+        Ok(action?)
     }
 }
 
@@ -185,10 +146,7 @@ pub(super) async fn operate(
     change: ChangeRequest,
     JsonBody(operation): JsonBody<Operation>,
 ) -> Result<Response, Problem> {
-    let role = operation.role();
-    let description = operation.description();
-    let request = operation.into_request()?;
-    change.submit(&provider, role, description, request).await
+    change.submit(&provider, operation.into_request()?).await
 }
 
 #[cfg(test)]
@@ -205,7 +163,7 @@ mod tests {
     fn heal_forwards_its_scope() {
         for (backend, path) in [(None, None), (Some("b"), None), (Some("b"), Some("docs"))] {
             let heal = parse(json!({ "operation": "heal", "backend": backend, "path": path }));
-            let message = heal.into_request().unwrap();
+            let message = heal.into_request().unwrap().message;
             assert_eq!(message.name(), "heal");
             let Heal { backend: sent_backend, path: sent_path, .. } = message.decode().unwrap();
             assert_eq!(sent_backend.as_deref(), backend);
@@ -216,7 +174,7 @@ mod tests {
     #[test]
     fn off_machine_heal_covers_the_whole_volume() {
         let heal = parse(json!({ "operation": "heal", "off_machine": true }));
-        let Heal { off_machine, .. } = heal.into_request().unwrap().decode().unwrap();
+        let Heal { off_machine, .. } = heal.into_request().unwrap().message.decode().unwrap();
         assert!(off_machine);
 
         let scoped = parse(json!({ "operation": "heal", "off_machine": true, "path": "docs" }));

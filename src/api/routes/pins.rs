@@ -12,19 +12,19 @@ use axum::response::Response;
 use cairnfs_volume::protocol::operations::http::{BackendReplicas, ReplicateToBackends};
 use cairnfs_volume::protocol::operations::pin_requests::{AddPinRequests, PinRequest, PinRequests};
 use cairnfs_volume::protocol::operations::pins::{
-    GetPinStatus, Pin, PinsReplicated, PinsUnpinned, PinsVerified, ReplicatePins, Unpin,
-    VerifyPins, What,
+    GetPinStatus, PinsReplicated, PinsUnpinned, PinsVerified, ReplicatePins, Unpin, VerifyPins,
+    What,
 };
 use cairnfs_volume::protocol::operations::queue::{
     CancelQueued, PinsCancelled, PinsRetried, RetryQueued,
 };
 use cairnfs_volume::protocol::operations::settings::GetSettings;
-use cairnfs_volume::protocol::request::{IntoMessage, Message};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use super::ipfs_kit::fields::check_action;
 use super::types::ProviderState;
+use crate::api::action::{Action, IntoAction};
 use crate::api::auth::Role;
 use crate::api::change::ChangeRequest;
 use crate::api::error::{Problem, ProblemCode, usage};
@@ -77,7 +77,7 @@ pub(super) async fn verify(
     JsonBody(pins): JsonBody<Pins>,
 ) -> Result<Response, Problem> {
     let request = VerifyPins::all_replicas(pins.required_selectors()?);
-    change.submit(&provider, Role::Operator, "verify pins", request).await
+    change.submit(&provider, request).await
 }
 
 /// Verify the copies of one pin (operator).
@@ -88,7 +88,7 @@ pub(super) async fn verify_one(
     PathParam(cid): PathParam,
 ) -> Result<Response, Problem> {
     let request = VerifyPins::all_replicas(vec![What::Cid(cid)]);
-    change.submit(&provider, Role::Operator, "verify pins", request).await
+    change.submit(&provider, request).await
 }
 
 /// The pins to replicate, and options.
@@ -147,7 +147,7 @@ pub(super) struct ReplicationResult {
 
 impl ReplicateOptions {
     /// Returns the request that replicates the pins which `selectors` name.
-    fn into_request(self, selectors: Vec<What>) -> Result<Message, Problem> {
+    fn into_request(self, selectors: Vec<What>) -> Result<Action, Problem> {
         let Self { to, target_backends, force, wait, backend_name, action } = self;
         check_action(action.as_deref(), &["replicate"])?;
         // Three fields can name the destination, and at most one of them may be used. The plain
@@ -155,7 +155,7 @@ impl ReplicateOptions {
         let mut backends = match (to, target_backends, backend_name) {
             (to, None, None) if !force => {
                 let request = ReplicatePins { of: selectors, to, wait: wait.unwrap_or(false) };
-                return Ok(request.into_message()?);
+                return Ok(request.into_action()?);
             }
             (single, None, None) | (None, None, single) => Vec::from_iter(single),
             (None, Some(several), None) => several,
@@ -168,7 +168,7 @@ impl ReplicateOptions {
         if force && !wait {
             return Err(usage("force cannot be combined with `\"wait\": false`"));
         }
-        Ok(ReplicateToBackends { of: selectors, backends, verify: force, wait }.into_message()?)
+        Ok(ReplicateToBackends { of: selectors, backends, verify: force, wait }.into_action()?)
     }
 }
 
@@ -182,7 +182,7 @@ pub(super) async fn replicate(
     let ReplicateRequest { cids, paths, to, target_backends, force, wait } = body;
     let options = ReplicateOptions { to, target_backends, force, wait, ..Default::default() };
     let request = options.into_request(Pins { cids, paths }.required_selectors()?)?;
-    change.submit_with_success(&provider, Role::Operator, "replicate pins", request).await
+    change.submit_with_success(&provider, request).await
 }
 
 /// Create the missing copies of one pin now, or add copies on given backends (operator).
@@ -194,7 +194,7 @@ pub(super) async fn replicate_one(
     JsonBody(options): JsonBody<ReplicateOptions>,
 ) -> Result<Response, Problem> {
     let request = options.into_request(vec![What::Cid(cid)])?;
-    change.submit_with_success(&provider, Role::Operator, "replicate pins", request).await
+    change.submit_with_success(&provider, request).await
 }
 
 /// The pins to unpin, and options.
@@ -225,7 +225,7 @@ async fn submit_unpin(
 ) -> Result<Response, Problem> {
     let has_cid_without_files =
         !request.files && request.of.iter().any(|selector| matches!(selector, What::Cid(_)));
-    match change.submit(provider, Role::Admin, "unpin", request).await {
+    match change.submit(provider, request).await {
         Err(problem) if has_cid_without_files && problem.code == ProblemCode::Usage => {
             Err(problem.hint("to unpin every file that has a CID, send {\"files\": true}"))
         }
@@ -312,7 +312,7 @@ pub(super) async fn register_all(
         return Err(Problem::new(ProblemCode::Usage, text));
     }
     let request = AddPinRequests { cids };
-    change.submit(&provider, Role::Admin, "register pins", request).await
+    change.submit(&provider, request).await
 }
 
 /// The options that IPFS Kit clients send when they register a pin.
@@ -339,12 +339,12 @@ pub(super) struct RegisteredPin {
 async fn target_copies(provider: &Provider, cid: &str) -> Result<u64, Problem> {
     let existing_pin =
         match provider.call(GetPinStatus { of: vec![What::Cid(cid.to_owned())] }).await {
-            Ok(status) => status.into_pins().pop(),
+            Ok(status) => status.into_stored(),
             Err(problem) if problem.code == ProblemCode::NotFound => None,
             Err(problem) => return Err(problem),
         };
     match existing_pin {
-        Some(pin) => Ok(Pin::from(pin).target),
+        Some(pin) => Ok(pin.details.target),
         None => Ok(provider.call(GetSettings {}).await?.values.target.into()),
     }
 }
@@ -380,7 +380,7 @@ pub(super) async fn register(
         None => Err(Problem::new(ProblemCode::Failed, "the pin request was not stored")),
     };
     let request = AddPinRequests { cids: vec![cid] };
-    change.submit_with(&provider, Role::Admin, "register a pin", request, respond).await
+    change.submit_with(&provider, request, respond).await
 }
 
 /// Retry delayed or cancelled replication now. An empty selection retries everything (operator).
@@ -391,7 +391,7 @@ pub(super) async fn retry(
     JsonBody(pins): JsonBody<Pins>,
 ) -> Result<Response, Problem> {
     let request = RetryQueued { of: pins.selectors()? };
-    change.submit(&provider, Role::Operator, "retry", request).await
+    change.submit(&provider, request).await
 }
 
 /// Retry the replication of one pin now (operator).
@@ -402,7 +402,7 @@ pub(super) async fn retry_one(
     PathParam(cid): PathParam,
 ) -> Result<Response, Problem> {
     let request = RetryQueued { of: vec![What::Cid(cid)] };
-    change.submit(&provider, Role::Operator, "retry", request).await
+    change.submit(&provider, request).await
 }
 
 /// Suspend the replication of one pin for a day (operator).
@@ -413,7 +413,7 @@ pub(super) async fn cancel_one(
     PathParam(cid): PathParam,
 ) -> Result<Response, Problem> {
     let request = CancelQueued { of: vec![What::Cid(cid)] };
-    change.submit(&provider, Role::Operator, "cancel", request).await
+    change.submit(&provider, request).await
 }
 
 /// Suspend the replication of the selected pins for a day (operator).
@@ -424,5 +424,5 @@ pub(super) async fn cancel(
     JsonBody(pins): JsonBody<Pins>,
 ) -> Result<Response, Problem> {
     let request = CancelQueued { of: pins.required_selectors()? };
-    change.submit(&provider, Role::Operator, "cancel", request).await
+    change.submit(&provider, request).await
 }

@@ -10,12 +10,12 @@ use cairnfs_volume::protocol::operations::policy::{
     DefinePolicy, ExplainPolicy, ListPolicies, Policies, PolicyExplanation, RemovePolicy,
     RemovedPolicy, SetPolicy,
 };
-use cairnfs_volume::protocol::request::IntoMessage;
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 
 use super::types::{JsonResult, ProviderState};
-use crate::api::auth::{Caller, Role};
+use crate::api::action::IntoAction;
+use crate::api::auth::Caller;
 use crate::api::change::ChangeRequest;
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::{JsonBody, QueryParams, VolumePath};
@@ -75,7 +75,7 @@ pub(super) async fn set(
     JsonBody(body): JsonBody<SetPolicyRequest>,
 ) -> Result<Response, Problem> {
     let SetPolicyRequest { name, path, text, dry_run } = body;
-    let message = match (name, path) {
+    let action = match (name, path) {
         (Some(_), Some(_)) => {
             return Err(Problem::new(ProblemCode::Usage, "name and path are mutually exclusive"));
         }
@@ -83,12 +83,12 @@ pub(super) async fn set(
             let text = "a dry run is supported only for changes to the volume policy";
             return Err(Problem::new(ProblemCode::Usage, text));
         }
-        (Some(name), None) => DefinePolicy { name, text }.into_message()?,
+        (Some(name), None) => DefinePolicy { name, text }.into_action()?,
         (None, path) => {
-            SetPolicy { path: path.map(String::into_bytes), text, dry_run }.into_message()?
+            SetPolicy { path: path.map(String::into_bytes), text, dry_run }.into_action()?
         }
     };
-    change.submit(&provider, Role::Admin, "set a policy", message).await
+    change.submit(&provider, action).await
 }
 
 /// Selects a named policy.
@@ -107,5 +107,5 @@ pub(super) async fn remove(
     change: ChangeRequest,
     QueryParams(PolicyNameParams { name }): QueryParams<PolicyNameParams>,
 ) -> Result<Response, Problem> {
-    change.submit(&provider, Role::Admin, "remove a policy", RemovePolicy { name }).await
+    change.submit(&provider, RemovePolicy { name }).await
 }

@@ -8,14 +8,14 @@ use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use cairnfs_base::types::ByteSize;
 use cairnfs_volume::protocol::operations::pins::{
-    GetPinStatus, ListPins, PinsOf, PinsPage, QueuePage, What,
+    GetPinStatus, ListPins, ListedPin, PinListing, What,
 };
-use cairnfs_volume::protocol::operations::queue::ListQueue;
+use cairnfs_volume::protocol::operations::queue::{ListQueue, QueueListing};
 use cairnfs_volume::protocol::operations::status::report::GetStatus;
 use cairnfs_volume::protocol::operations::status::volume::VolumeStatus;
-use cairnfs_volume::protocol::request::{Request, encode};
-use serde::Deserialize;
-use utoipa::IntoParams;
+use cairnfs_volume::protocol::request::encode;
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
 
 use super::types::{JsonResult, ProviderState, page_size};
 use crate::api::auth::Caller;
@@ -83,12 +83,12 @@ pub(super) struct PinsParams {
 }
 
 /// List pins (the content of files) and their copies.
-#[utoipa::path(get, path = "/api/replication/pins", tag = "replication", params(PinsParams), responses((status = 200, body = PinsPage)))]
+#[utoipa::path(get, path = "/api/replication/pins", tag = "replication", params(PinsParams), responses((status = 200, body = PinListing)))]
 pub(super) async fn pins(
     State(provider): ProviderState,
     VolumePath(path): VolumePath,
     QueryParams(params): QueryParams<PinsParams>,
-) -> JsonResult<<ListPins as Request>::Response> {
+) -> JsonResult<PinListing> {
     // `VolumePath` supplies the same parameter as bytes, which need not be UTF-8.
     let path = if params.path.is_some() { path } else { None };
     let prefix = match (path, params.cid) {
@@ -114,14 +114,20 @@ pub(super) async fn pins(
     provider.call(request).await.map(Json)
 }
 
+/// The pins that were requested.
+#[derive(Serialize, ToSchema)]
+pub(super) struct PinsOf {
+    pins: Vec<ListedPin>,
+}
+
 /// Get the copies of a pin and the reason any are missing.
 #[utoipa::path(get, path = "/api/replication/pins/{cid}/status", tag = "replication", params(("cid" = String, Path, description = "Root CID of the pin")), responses((status = 200, body = PinsOf)))]
 pub(super) async fn pin_status(
     State(provider): ProviderState,
     PathParam(cid): PathParam,
-) -> JsonResult<<GetPinStatus as Request>::Response> {
+) -> JsonResult<PinsOf> {
     let request = GetPinStatus { of: vec![What::Cid(cid)] };
-    provider.call(request).await.map(Json)
+    Ok(Json(PinsOf { pins: Vec::from_iter(provider.call(request).await?.into_stored()) }))
 }
 
 /// Pagination of the replication queue.
@@ -137,11 +143,11 @@ pub(super) struct QueueParams {
 }
 
 /// List pending replication, highest risk first.
-#[utoipa::path(get, path = "/api/replication/queue", tag = "replication", params(QueueParams), responses((status = 200, body = QueuePage)))]
+#[utoipa::path(get, path = "/api/replication/queue", tag = "replication", params(QueueParams), responses((status = 200, body = QueueListing)))]
 pub(super) async fn queue(
     State(provider): ProviderState,
     QueryParams(params): QueryParams<QueueParams>,
-) -> JsonResult<<ListQueue as Request>::Response> {
+) -> JsonResult<QueueListing> {
     let request = ListQueue { limit: page_size(params.limit)?, after: params.after };
     provider.call(request).await.map(Json)
 }

@@ -184,14 +184,6 @@ static DOCUMENT: LazyLock<Value> = LazyLock::new(|| {
     // Strings and numbers always serialize.
     let mut document = serde_json::to_value(document).unwrap_or_default();
     describe_bodies(&mut document);
-
-    // Responses include `paths`, but adding it to the public `Pin` type would break the library's
-    // API. The derived schema therefore lacks it.
-    document["components"]["schemas"]["Pin"]["properties"]["paths"] = json!({
-        "type": "array",
-        "items": { "type": "string" },
-        "description": "Paths of a few files with this content. Absent if none was found.",
-    });
     document
 });
 

@@ -294,5 +294,5 @@ pub(super) async fn change_settings(
     let respond = |cairn: ChangedSettings| {
         Ok(UpdatedSettings { ipfs_kit: IpfsKitView::of(&cairn.settings), cairn })
     };
-    change.submit_with(&provider, Role::Admin, "change settings", request, respond).await
+    change.submit_with(&provider, request, respond).await
 }

@@ -5,6 +5,7 @@
 //! HTTP since the volume was mounted.
 
 use cairnfs_volume::protocol::operations::backend::heal::Heal;
+use cairnfs_volume::protocol::operations::gc::CollectGarbage;
 use cairnfs_volume::protocol::operations::maintenance::WriteCheckpoint;
 use cairnfs_volume::protocol::operations::pins::ListedPin;
 use cairnfs_volume::protocol::operations::queue::{
@@ -13,18 +14,20 @@ use cairnfs_volume::protocol::operations::queue::{
 use cairnfs_volume::protocol::operations::status::report::{GetStatus, VolumeState};
 use cairnfs_volume::protocol::operations::status::safety::ConditionKind;
 use cairnfs_volume::protocol::operations::status::volume::VolumeStatus;
-use cairnfs_volume::protocol::request::IntoMessage;
+use cairnfs_volume::protocol::outcome::Verdict;
 use maud::{Markup, html};
 
 use super::pins::with_current_path;
+use crate::api::action::IntoAction;
 use crate::api::auth::Role;
-use crate::api::dashboard::action::Action;
 use crate::api::dashboard::components::{
     ago, badge, button, capital, cell, counted, format_duration, head, inline_code, number,
     pin_name, progress, sentence,
 };
 use crate::api::dashboard::copies::Outages;
 use crate::api::dashboard::fields::Fields;
+use crate::api::dashboard::next_step;
+use crate::api::dashboard::outcome::{sentences, verdict_class};
 use crate::api::dashboard::response::{FormResult, Page};
 use crate::api::dashboard::view::View;
 use crate::api::jobs::{Job, JobState};
@@ -43,8 +46,10 @@ pub(crate) async fn activity(view: View) -> Page {
         h1 { "Queue and jobs" }
         section aria-labelledby="waits" {
             h2 #waits { "Replication queue" }
-            @if view.may(Role::Operator) { (queue_controls(queue.paused.all, &status)) }
-            div #queue data-live { (queue_section(&queue, &status)) }
+            div #queue data-live {
+                @if view.may(Role::Operator) { (queue_controls(&view, queue.paused.all, &status)) }
+                (queue_section(&view, &queue, &status))
+            }
         }
         section aria-labelledby="asked" {
             h2 #asked { "Jobs since mount" }
@@ -54,7 +59,7 @@ pub(crate) async fn activity(view: View) -> Page {
     Ok(view.page("Queue and jobs", &body))
 }
 
-fn queue_controls(is_paused: bool, status: &VolumeStatus) -> Markup {
+fn queue_controls(view: &View, is_paused: bool, status: &VolumeStatus) -> Markup {
     let mut conditions = status.safety.conditions.iter();
     let lacks_off_machine_copy =
         conditions.any(|condition| condition.kind == ConditionKind::NoOffMachineCopy);
@@ -66,12 +71,13 @@ fn queue_controls(is_paused: bool, status: &VolumeStatus) -> Markup {
             (button("heal", "Repair now"))
             @if lacks_off_machine_copy { (button("off-machine", "Copy off this machine")) }
             (button("checkpoint", "Write a checkpoint"))
+            @if view.may(Role::Admin) { (button("collect", "Collect garbage")) }
         }
     }
 }
 
 /// Explains an empty queue, which does not imply that all files have their copies.
-fn empty_queue(status: &VolumeStatus) -> Markup {
+fn empty_queue(view: &View, status: &VolumeStatus) -> Markup {
     let under_replicated = status.pins.below_min + status.pins.below_target;
     let worst_state = if status.pins.below_min > 0 { "below_min" } else { "below_target" };
     html! {
@@ -93,6 +99,7 @@ fn empty_queue(status: &VolumeStatus) -> Markup {
                 }
                 @if let Some(step) = &status.next_step {
                     p { strong { "Next step: " } (sentence(step)) }
+                    (next_step::controls(view, step))
                 }
             }
         }
@@ -100,17 +107,19 @@ fn empty_queue(status: &VolumeStatus) -> Markup {
 }
 
 /// Renders what is paused, followed by the queued pins.
-fn queue_section(queue: &QueueListing, status: &VolumeStatus) -> Markup {
+fn queue_section(view: &View, queue: &QueueListing, status: &VolumeStatus) -> Markup {
     let outages = Outages::of(&status.backends);
     html! {
         @if queue.paused.all { p.notice.warn { "The replication queue is paused." } }
         @for backend in &queue.paused.backends {
-            p.notice.warn {
-                "Replication to " a href={ "/backends/" (backend) } { (backend) } " is paused."
+            form.notice.warn method="post" action="/activity" {
+                "Replication to " a href={ "/backends/" (backend) } { (backend) } " is paused. "
+                input type="hidden" name="backend" value=(backend);
+                @if view.may(Role::Operator) { (button("resume", "Resume")) }
             }
         }
         @if queue.items.is_empty() {
-            (empty_queue(status))
+            (empty_queue(view, status))
         } @else {
             p { (counted(queue.pending, "pin is queued", "pins are queued"))
                 @if queue.next.is_some() { "; those with the fewest copies first" } "." }
@@ -131,9 +140,9 @@ fn queue_row(item: &QueueItem, outages: &Outages) -> Markup {
     };
 
     html! {
-        tr {
+        tr id={ "pin-" (pin.details.cid) } {
             th scope="row" { (pin_name(&pin)) }
-            (number("Copies", outages.count(&pin)))
+            (number("Copies", outages.count(&pin.details)))
             (cell("Transfers", html! {
                 @for work in &item.work {
                     @let verb = if work.job == "send" { "upload to" } else { &work.job };
@@ -156,7 +165,7 @@ fn job_table(jobs: &[Job]) -> Markup {
                 (head(&["Job", "State", "Caller", "#Started"]))
                 tbody {
                     @for job in jobs.iter().take(SHOWN_JOBS) {
-                        tr {
+                        tr id={ "row-" (job.id) } {
                             th scope="row" { (capital(&job.what)) }
                             (cell("State", job_state(job)))
                             (cell("Caller", &job.who))
@@ -172,7 +181,17 @@ fn job_table(jobs: &[Job]) -> Markup {
 /// Renders a job's state, with its error or its progress.
 fn job_state(job: &Job) -> Markup {
     match job.state {
-        JobState::Done => badge("good", "done"),
+        JobState::Done => {
+            match job.outcome.as_ref().filter(|outcome| outcome.verdict() != Verdict::Success) {
+                None => badge("good", "done"),
+                Some(outcome) => {
+                    let verdict = outcome.verdict();
+                    let label =
+                        if verdict == Verdict::Failure { "failed" } else { "done, with warnings" };
+                    html! { (badge(verdict_class(verdict), label)) details { summary { "Details" } (sentences(outcome)) } }
+                }
+            }
+        }
         JobState::Failed => html! {
             (badge("bad", "failed"))
             p.lines { (inline_code(job.problem.as_deref().unwrap_or_default())) }
@@ -186,21 +205,26 @@ fn job_state(job: &Job) -> Markup {
     }
 }
 
-/// Handles `POST /activity`: queue controls, heal and checkpoint.
+/// Handles `POST /activity`: queue controls and maintenance.
 pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
-    let (action, message) = match fields.value("do") {
-        "pause" => (Action::Pause, PauseQueue { backend: None }.into_message()),
-        "resume" => (Action::Resume, ResumeQueue { backend: None }.into_message()),
-        "retry" => (Action::Retry, RetryQueued { of: Vec::new() }.into_message()),
+    let action = match fields.value("do") {
+        "pause" => PauseQueue { backend: None }.into_action(),
+        "resume" => ResumeQueue { backend: fields.non_empty("backend") }.into_action(),
+        "retry" => RetryQueued { of: Vec::new() }.into_action(),
         verb @ ("heal" | "off-machine") => {
             let off_machine = verb == "off-machine";
-            let heal = Heal { backend: None, path: None, wait: true, off_machine };
-            (Action::Heal, heal.into_message())
+            Heal { backend: None, path: None, wait: true, off_machine }.into_action()
         }
-        "checkpoint" => {
-            (Action::Checkpoint, WriteCheckpoint { base: false, now: true }.into_message())
+        "checkpoint" => WriteCheckpoint { base: false, now: true }.into_action(),
+        "collect" => CollectGarbage {
+            id: None,
+            run: true,
+            no_grace: false,
+            abandon_whole: false,
+            auth: None,
         }
+        .into_action(),
         _ => return Err(fields.unknown()),
     };
-    view.change(action, message?, "/activity").await
+    view.change(action?, "/activity").await
 }

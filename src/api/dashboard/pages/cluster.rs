@@ -9,7 +9,6 @@ use cairnfs_volume::protocol::operations::status::safety::lag_text;
 use maud::{Markup, html};
 
 use crate::api::auth::Role;
-use crate::api::dashboard::action::Action;
 use crate::api::dashboard::components::{
     badge, button, cell, confirm_or_cancel, head, number, sentence, volume_style,
 };
@@ -20,7 +19,7 @@ use crate::api::dashboard::view::View;
 /// Serves `GET /cluster`, or with `promote=NAME` the form that confirms a handover.
 pub(crate) async fn cluster(view: View, query: Fields) -> Page {
     if let Some(node) = query.raw("promote") {
-        view.caller.need(Action::PromoteNode.role())?;
+        view.caller.need(Role::Admin)?;
         return Ok(view.page("Cluster", &promote_form(node)));
     }
 
@@ -142,10 +141,8 @@ fn promote_form(node: &str) -> Markup {
 pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
     let node = Some(fields.value("node").to_owned());
     match fields.value("do") {
-        "promote" => {
-            view.change(Action::PromoteNode, PromoteNode { node, force: false }, "/cluster").await
-        }
-        "remove" => view.change(Action::RemoveNode, LeaveCluster { node }, "/cluster").await,
+        "promote" => view.change(PromoteNode { node, force: false }, "/cluster").await,
+        "remove" => view.change(LeaveCluster { node }, "/cluster").await,
         _ => Err(fields.unknown()),
     }
 }

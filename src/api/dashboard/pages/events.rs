@@ -239,11 +239,16 @@ fn results(fields: &Fields, matches: &Matches) -> Markup {
     let is_search = fields.non_empty("subject").is_some();
     let filters = fields.query(&["subject", "severity", "kind", "backend", "since"]);
     let first_page = format!("/events?{filters}");
-    let export_filters = fields.query(&["severity", "backend", "since"]);
+    let mut export_filters = fields.query(&["severity", "backend", "since", "until"]);
+    match fields.value("kind") {
+        "all" => {}
+        "" => export_filters.extend(["&kind=", &kinds_without_requests().join(",")]),
+        kind => export_filters.extend(["&kind=", kind]),
+    }
     let next_page_start = if matches.has_more { matches.events.first() } else { None };
 
     html! {
-        div #events data-live[!is_search] {
+        div #events data-live[!is_search] data-dated[is_search] {
             @if matches.events.is_empty() {
                 p.empty { "No events match." }
             } @else {
@@ -324,7 +329,7 @@ fn event_table(events: &[Event]) -> Markup {
                 @for event in events.iter().rev() {
                     @let severity = event_style(event.severity);
                     @let description = describe(event);
-                    tr {
+                    tr id={ "event-" (event.number) } {
                         th scope="row" { (moment(&event.time)) }
                         (cell("Severity", severity))
                         (cell("Event", html! {
@@ -350,7 +355,7 @@ pub(super) fn event_list(events: &[Event]) -> Markup {
             @for event in events.iter().rev() {
                 @let severity = event_style(event.severity);
                 @let description = describe(event);
-                li {
+                li id={ "event-" (event.number) } {
                     (severity) " " (kind_title(&event.kind))
                     @if !event.subject.is_empty() { " · " (description.subject) }
                     " " span.quiet { (ago(&event.time)) }

@@ -7,10 +7,10 @@
 use cairnfs_backends::kind_named;
 use cairnfs_base::types::path_in_url;
 use cairnfs_replication::{BackendState, CopyStatus};
-use cairnfs_volume::protocol::operations::archive::{Export, MetadataLayout};
+use cairnfs_volume::protocol::operations::archive::MetadataLayout;
 use cairnfs_volume::protocol::operations::info::GetInfo;
 use cairnfs_volume::protocol::operations::pins::{
-    GetPinStatus, Pin, ReplicatePins, VerifyPins, What,
+    GetPinStatus, PinDetails, ReplicatePins, VerifyPins, What,
 };
 use cairnfs_volume::protocol::operations::policy::{
     ExplainPolicy, PolicyExplanation, PolicyScope, PreviewPolicy, SetPolicy,
@@ -20,10 +20,9 @@ use cairnfs_volume::protocol::operations::status::volume::Location;
 use maud::{Markup, html};
 
 use super::files::{breadcrumbs, is_in_snapshots};
-use super::past::versions;
-use crate::api::archive_body::archive;
+use super::snapshots::restore_url;
+use crate::api::archive_body::{download_name, export_path};
 use crate::api::auth::Role;
-use crate::api::dashboard::action::Action;
 use crate::api::dashboard::components::{
     button, bytes, cell, explained_fact, fact, head, sentence,
 };
@@ -49,19 +48,13 @@ pub(crate) async fn file(view: View, VolumePath(path): VolumePath) -> Page {
 /// Serves `GET /file/export?path=`: the archive that `cairn export` writes without options.
 pub(crate) async fn export(view: View, VolumePath(path): VolumePath) -> FormResult {
     view.caller.need_all_files()?;
-    let path = path.unwrap_or_default();
-    let name = archive_stem(&file_name(&path)).to_owned();
-    let request = |fd| Export::new(path, fd, MetadataLayout::default(), None);
-    Ok(archive(&view.provider, &name, request).await?)
+    Ok(export_path(&view.provider, path.unwrap_or_default(), MetadataLayout::default(), None)
+        .await?)
 }
 
 /// Returns the last name in `path`, which is empty for the root directory.
 fn file_name(path: &[u8]) -> String {
     String::from_utf8_lossy(path.rsplit(|b| *b == b'/').next().unwrap_or_default()).into_owned()
-}
-
-fn archive_stem(name: &str) -> &str {
-    if name.is_empty() { "volume" } else { name }
 }
 
 /// Renders the page. `submitted` holds a policy form that was rejected.
@@ -72,16 +65,14 @@ async fn page(view: &View, path: Vec<u8>, submitted: Option<&Fields>) -> Page {
     let is_directory = info.kind == "directory";
     let pin = if info.kind == "file" {
         let status = view.call(GetPinStatus { of: vec![What::Path(path.clone())] }).await?;
-        status.into_pins().into_iter().next().map(Pin::from).filter(|pin| pin.cid.is_some())
+        status.into_stored().map(|pin| pin.details)
     } else {
         None
     };
 
     let name = file_name(&path);
     let url_path = path_in_url(path.strip_prefix(b"/").unwrap_or(&path));
-    let body = html! {
-        (breadcrumbs(&path))
-        h1 { @if name.is_empty() { "All files" } @else { (name) } }
+    let details = html! {
         dl.facts {
             @if is_directory {
                 @let help = "All files and subfolders, with their metadata.";
@@ -107,10 +98,13 @@ async fn page(view: &View, path: Vec<u8>, submitted: Option<&Fields>) -> Page {
             }
         }
         @if let Some(pin) = &pin { (outages.table(pin)) }
-        @if view.caller.user.is_none() && !is_in_snapshots(url_path.as_bytes()) {
-            (versions::section(view, &path, is_directory).await?)
-        }
         (policy_section(view, &url_path, &explanation, submitted))
+    };
+    let body = html! {
+        (breadcrumbs(&path))
+        h1 { @if name.is_empty() { "All files" } @else { (name) } }
+        // The CID of a directory is computed from everything below it.
+        div #details data-live[!is_directory] data-dated[is_directory] { (details) }
     };
     Ok(view.page("Files", &body))
 }
@@ -123,7 +117,12 @@ fn publishes_to_ipfs(location: &Location) -> bool {
 }
 
 /// Renders a gateway link if a reachable backend offers the unencrypted file to the IPFS network.
-async fn gateway_link(view: &View, pin: &Pin, cid: &str, name: &str) -> Result<Markup, Problem> {
+async fn gateway_link(
+    view: &View,
+    pin: &PinDetails,
+    cid: &str,
+    name: &str,
+) -> Result<Markup, Problem> {
     let gateway = &view.provider.site.gateway;
     let is_stored = |state| matches!(state, CopyStatus::Claimed | CopyStatus::Verified);
     let stored = pin.copies.iter().filter(|copy| is_stored(copy.state));
@@ -146,13 +145,16 @@ async fn gateway_link(view: &View, pin: &Pin, cid: &str, name: &str) -> Result<M
 
 /// Renders the buttons that the caller's role allows. `name` is empty for the root directory.
 fn actions(view: &View, url_path: &str, name: &str, is_directory: bool) -> Markup {
-    let archive_name = format!("{}.car", archive_stem(name));
+    let archive_name = format!("{}.car", download_name(name.as_bytes()));
     html! {
-        form.actions method="post" action="/file" {
-            input type="hidden" name="path" value=(url_path);
+        form.actions method="post" action={ "/file?path=" (url_path) } {
             @if is_directory {
                 a.button href={ "/files?path=" (url_path) } { "Open" }
             }
+            @if !is_in_snapshots(url_path.as_bytes()) && view.caller.user.is_none() {
+                a.button href={ "/versions?path=" (url_path) } { "History" }
+            }
+            @if let Some(url) = restore_url(view, url_path) { a.button href=(url) { "Restore…" } }
             @if view.may(Role::Operator) {
                 @if !is_directory {
                     a.button href={ "/api/files/" (url_path) } download=(name) { "Download" }
@@ -176,6 +178,16 @@ fn actions(view: &View, url_path: &str, name: &str, is_directory: bool) -> Marku
     }
 }
 
+/// Returns the values of the policy form.
+fn policy_values(explanation: &PolicyExplanation) -> Fields {
+    // The last rule is the path's own override only if it was set on that very path.
+    let own_override = explanation
+        .rules
+        .last()
+        .filter(|rule| rule.from.trim_matches('/') == explanation.path.trim_matches('/'));
+    Fields::of(own_override.map(|rule| (POLICY.name, rule.text.clone())))
+}
+
 /// Renders the effective policy with its sources, and for an admin the form that overrides it.
 fn policy_section(
     view: &View,
@@ -183,12 +195,8 @@ fn policy_section(
     explanation: &PolicyExplanation,
     submitted: Option<&Fields>,
 ) -> Markup {
-    // The last rule is the path's own override only if it was set on that very path.
-    let own_override = explanation
-        .rules
-        .last()
-        .filter(|rule| rule.from.trim_matches('/') == explanation.path.trim_matches('/'));
-    let current = Fields::of(own_override.map(|rule| ("text", rule.text.clone())));
+    let saved = policy_values(explanation);
+    let fields = submitted.unwrap_or(&saved);
     html! {
         h2 { "Policy" }
         p { code.whole { (explanation.policy) } }
@@ -209,39 +217,44 @@ fn policy_section(
             }
         }
         @if view.may(Role::Admin) {
-            form.stack method="post" action="/file" {
-                input type="hidden" name="path" value=(url_path);
-                (POLICY.text(submitted.unwrap_or(&current)))
+            form.stack method="post" action={ "/file?path=" (url_path) } {
+                (fields.loaded_input())
+                (POLICY.text(fields))
                 p.actions { (button("policy", "Save policy")) }
             }
         }
     }
 }
 
-/// Handles `POST /file`: replicates, verifies or sets the policy of a path.
-pub(crate) async fn change(view: View, mut fields: Fields) -> FormResult {
-    let path = fields.path("path");
+/// Handles `POST /file?path=`: replicates, verifies or sets the policy of a path.
+pub(crate) async fn change(view: View, VolumePath(path): VolumePath, fields: Fields) -> FormResult {
+    let path = path.unwrap_or_default();
     let back = format!("/file?path={}", path_in_url(&path));
     let of = vec![What::Path(path.clone())];
     match fields.value("do") {
-        "replicate" => {
-            view.change(Action::Replicate, ReplicatePins { of, to: None, wait: true }, &back).await
-        }
-        "verify" => view.change(Action::Verify, VerifyPins::all_replicas(of), &back).await,
-        "policy" => {
-            let text = fields.value("text").to_owned();
-            let change =
-                PreviewPolicy { scope: PolicyScope::Path(path.clone()), text: text.clone() };
-            if let Some(page) = confirm_policy::question(&view, change, &fields, &back).await? {
-                return Ok(page);
-            }
-
-            let request = SetPolicy { path: Some(path.clone()), text, dry_run: false };
-            let job = view.run(Action::SetPolicy, request).await?;
-            let Some(problem) = job.problem else { return Ok(View::redirect(&back, &[job])) };
-            fields.reject("text", problem);
-            Ok(rejected(page(&view, path, Some(&fields)).await?))
-        }
+        "replicate" => view.change(ReplicatePins { of, to: None, wait: true }, &back).await,
+        "verify" => view.change(VerifyPins::all_replicas(of), &back).await,
+        "policy" => set_policy(&view, path, fields, &back).await,
         _ => Err(fields.unknown()),
     }
+}
+
+/// Saves the policy of `path` and redirects to `back`, or shows the form again with its error.
+async fn set_policy(view: &View, path: Vec<u8>, mut fields: Fields, back: &str) -> FormResult {
+    view.caller.need(Role::Admin)?;
+    let explanation = view.call(ExplainPolicy { path: path.clone() }).await?;
+    fields.rebase(&policy_values(&explanation), [POLICY.name]);
+
+    if fields.is_valid() {
+        let text = fields.value(POLICY.name).to_owned();
+        let change = PreviewPolicy { scope: PolicyScope::Path(path.clone()), text: text.clone() };
+        if let Some(page) = confirm_policy::question(view, change, &fields, back).await? {
+            return Ok(page);
+        }
+
+        let job = view.run(SetPolicy { path: Some(path.clone()), text, dry_run: false }).await?;
+        let Some(problem) = job.problem else { return Ok(View::redirect(back, &[job])) };
+        fields.reject(POLICY.name, problem);
+    }
+    Ok(rejected(page(view, path, Some(&fields)).await?))
 }

@@ -11,7 +11,6 @@ use maud::{Markup, html};
 
 use super::files::{SplitPath, breadcrumbs, listing_url, split_path};
 use crate::api::auth::Role;
-use crate::api::dashboard::action::Action;
 use crate::api::dashboard::components::{confirm_or_cancel, counted, primary_button};
 use crate::api::dashboard::fields::Fields;
 use crate::api::dashboard::input::Input;
@@ -48,12 +47,7 @@ fn edited_bytes(fields: &Fields, name: &str, original: &[u8]) -> Vec<u8> {
 }
 
 /// Runs an edit with the caller's permissions, and records its path in the audit log.
-async fn run_edit(
-    view: &View,
-    action: Action,
-    path: &[u8],
-    edit: FileEdit,
-) -> Result<Job, Problem> {
+async fn run_edit(view: &View, path: &[u8], edit: FileEdit) -> Result<Job, Problem> {
     let operation = match &edit {
         FileEdit::CreateDirectory => "create folder".to_owned(),
         FileEdit::Rename { to } => format!("rename to /{}", printable_path(to)),
@@ -61,7 +55,7 @@ async fn run_edit(
     };
 
     let request = EditFiles { path: path.to_vec(), edit, user: view.caller.user.clone() };
-    let job = view.run(action, request).await?;
+    let job = view.run(request).await?;
     let outcome = if job.problem.is_some() { format!("{operation} (failed)") } else { operation };
     let subject = format!("/{}", printable_path(path).trim_start_matches('/'));
     view.provider.audit(view.caller.name.clone(), subject, outcome).await;
@@ -101,8 +95,7 @@ pub(crate) async fn create_folder(
         Err(invalid) => invalid.to_string(),
         Ok(name) => {
             let path = join_path(&directory, name.as_bytes());
-            let job =
-                run_edit(&view, Action::CreateFolder, &path, FileEdit::CreateDirectory).await?;
+            let job = run_edit(&view, &path, FileEdit::CreateDirectory).await?;
             match job.problem {
                 Some(problem) => format!("cannot create the folder: {problem}"),
                 None => return Ok(View::redirect(&listing_url(&directory), &[job])),
@@ -178,7 +171,7 @@ pub(crate) async fn rename(
 
     if fields.is_valid() {
         let edit = FileEdit::Rename { to: join_path(&directory, &name) };
-        let job = run_edit(&view, Action::Rename, &path, edit).await?;
+        let job = run_edit(&view, &path, edit).await?;
         let Some(problem) = &job.problem else {
             return Ok(View::redirect(&listing_url(&directory), &[job]));
         };
@@ -218,7 +211,10 @@ pub(crate) async fn delete_form(view: View, VolumePath(path): VolumePath) -> Pag
         (breadcrumbs(&path))
         h1 { "Delete " (printable_path(&name)) "?" }
         @if let Some(contents) = &contents { (contents_preview(contents)) }
-        p.notice.bad { "This cannot be undone here. Snapshots that contain it keep their copy." }
+        p.notice.warn {
+            "You can bring it back from " a href="/deleted" { "Deleted files" }
+            " or the " a href="/trash" { "trash" } " until those expire. Ignored files are gone at once."
+        }
         form method="post" action={ "/files/delete?path=" (path_in_url(&path)) } {
             (buttons)
         }
@@ -252,6 +248,6 @@ pub(crate) async fn delete(view: View, VolumePath(path): VolumePath, fields: Fie
         "delete_all" => true,
         _ => return Err(fields.unknown()),
     };
-    let job = run_edit(&view, Action::Delete, &path, FileEdit::Delete { recursive }).await?;
+    let job = run_edit(&view, &path, FileEdit::Delete { recursive }).await?;
     Ok(View::redirect(&listing_url(&split_path(&path).directory), &[job]))
 }

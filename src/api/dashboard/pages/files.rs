@@ -12,12 +12,14 @@ use cairnfs_base::types::path_in_url;
 use cairnfs_metadata::SNAPSHOTS_FOLDER;
 use cairnfs_volume::protocol::handler::Expected;
 use cairnfs_volume::protocol::operations::files::{
-    Entry, FileListing, FileOrder, ListFiles, SortBy,
+    FileListing, FileOrder, ListFiles, ListedEntry, SortBy,
 };
 use maud::{Markup, html};
 use serde::Deserialize;
 
 use super::past::entries::{deleted_section, time_picker};
+use super::snapshots::restore_url;
+use super::upload::upload_box;
 use crate::api::auth::Role;
 use crate::api::dashboard::components::{ago, bytes, cell, counted, number, pager, sentence};
 use crate::api::dashboard::copies::Outages;
@@ -31,8 +33,6 @@ use crate::api::receive;
 const PAGE_SIZE: u16 = 100;
 /// Maximum number of requests for one page of a search. Each examines a few thousand entries.
 const MAX_REQUESTS_PER_PAGE: usize = 25;
-/// Larger directories are not refreshed automatically, because sorting reads all their entries.
-const MAX_LIVE_ENTRIES: u64 = 20_000;
 
 /// Search term, order and pagination cursor of a listing.
 #[derive(Default, Deserialize)]
@@ -170,10 +170,9 @@ async fn page(
         .as_ref()
         .map(|next| format!("{first_page}&after={}", path_in_url(next.as_bytes())));
 
-    let is_live = listing.total.is_some_and(|total| total <= MAX_LIVE_ENTRIES);
     let can_edit = view.may(Role::Admin) && !is_in_snapshots(path);
-    let layout = TableLayout { order, can_edit };
-    let entries: Vec<Entry> = listing.entries.into_iter().map(Entry::from).collect();
+    let layout = TableLayout { order, has_actions: view.may(Role::Admin) };
+    let entries = &listing.entries;
     let title = String::from_utf8_lossy(&split_path(path).name).into_owned();
 
     // Earlier states are hidden from a token that is bound to a user, because they are not filtered
@@ -186,15 +185,16 @@ async fn page(
         div.tools {
             (search_form(path, name))
             @if can_edit { a.button href={ "/files/folder?path=" (href) } { "New folder" } }
+            @if shows_history { a.button href={ "/versions?path=" (href) } { "History" } }
             a.button href={ "/file?path=" (href) } { "Folder details" }
         }
         @if shows_history { (time_picker(view, path, None).await) }
-        @if can_edit { (upload_form(path)) }
-        div #entries data-live[is_live] {
+        @if can_edit { (upload_box(view, path)) }
+        div #entries data-live {
             @if entries.is_empty() {
                 p.empty { (empty_text(order, next.as_deref())) }
             } @else {
-                (entry_table(&entries, &href, layout, &outages))
+                (entry_table(view, entries, &href, layout, &outages))
                 @if let Some(total) = listing.total {
                     p.quiet { (counted(total, "entry", "entries")) }
                 }
@@ -202,7 +202,7 @@ async fn page(
         }
         (pager(params.after.as_ref().map(|_| first_page.as_str()), next.as_deref()))
         @if shows_history && !is_search {
-            section #deleted data-live[is_live] { (deleted_section(view, path).await) }
+            section #deleted data-live { (deleted_section(view, path).await) }
         } @else if shows_history {
             p { a href={ "/deleted?name=" (term) } { "Search the deleted files" } }
         }
@@ -268,50 +268,28 @@ fn empty_text(order: Option<FileOrder>, next_page: Option<&str>) -> &'static str
     }
 }
 
-/// Renders the upload field, from which a script uploads files in chunks, and a fallback form.
-fn upload_form(path: &[u8]) -> Markup {
-    let mut directory = path_in_url(path);
-    if !directory.is_empty() && !directory.ends_with('/') {
-        directory.push('/');
-    }
-    html! {
-        form #upload data-to={ "/api/files/" (directory.trim_start_matches('/')) } hidden {
-            label for="chosen" { "Upload files" }
-            input #chosen type="file" multiple aria-describedby="chosen-help";
-            p.help #chosen-help {
-                "Select files or drop them on this field. You are asked before a file is replaced."
-            }
-            ul #sent aria-live="polite" {}
-        }
-        noscript {
-            form.actions method="post" enctype="multipart/form-data" action=(listing_url(path)) {
-                label for="files" { "Upload files" }
-                input #files type="file" name="file" multiple required;
-                button type="submit" { "Upload" }
-                button.danger type="submit" formaction={ (listing_url(path)) "&replace=true" } {
-                    "Upload and replace"
-                }
-            }
-        }
-    }
-}
-
 /// The choices that decide the columns and links of the entry table.
 #[derive(Clone, Copy)]
 struct TableLayout {
     /// The sort order, or `None` for search results, which cannot be sorted.
     order: Option<FileOrder>,
-    /// Whether each row has links to rename and delete the entry.
-    can_edit: bool,
+    /// Whether the rows have a column of actions.
+    has_actions: bool,
 }
 
 /// Renders the entries of the directory whose URL-encoded path is `href`.
-fn entry_table(entries: &[Entry], href: &str, layout: TableLayout, outages: &Outages) -> Markup {
+fn entry_table(
+    view: &View,
+    entries: &[ListedEntry],
+    href: &str,
+    layout: TableLayout,
+    outages: &Outages,
+) -> Markup {
     html! {
         @if let Some(order) = layout.order { (sort_links(href, order)) }
         table.files {
             (header(href, layout))
-            tbody { @for entry in entries { (row(entry, layout, outages)) } }
+            tbody { @for entry in entries { (row(view, entry, layout, outages)) } }
         }
     }
 }
@@ -349,7 +327,7 @@ fn sort_links(href: &str, order: FileOrder) -> Markup {
 
 /// Renders the table header, with sort links if the entries can be sorted.
 fn header(href: &str, layout: TableLayout) -> Markup {
-    let TableLayout { order, can_edit } = layout;
+    let TableLayout { order, has_actions } = layout;
     let column = |by: SortBy, label: &str| {
         let active_order = order.filter(|order| order.by == by);
         let direction =
@@ -368,17 +346,17 @@ fn header(href: &str, layout: TableLayout) -> Markup {
             (column(SortBy::Modified, "Modified"))
             th.number scope="col" { "Copies" }
             th scope="col" { "Locations" }
-            @if can_edit { th.number scope="col" { "Actions" } }
+            @if has_actions { th.number scope="col" { "Actions" } }
         } }
     }
 }
 
-fn row(entry: &Entry, layout: TableLayout, outages: &Outages) -> Markup {
+fn row(view: &View, entry: &ListedEntry, layout: TableLayout, outages: &Outages) -> Markup {
     let is_search = layout.order.is_none();
     let is_directory = entry.kind == "directory";
     let page = if is_directory { "files" } else { "file" };
     let locations = match (&entry.pin, entry.kind.as_str()) {
-        (Some(pin), _) => outages.badges(pin),
+        (Some(pin), _) => outages.badges(&pin.details),
         (None, "directory") => html! {},
         (None, "file") if entry.size == 0 => html! { span.quiet { "empty file" } },
         (None, "file") => html! { span.quiet { "being written" } },
@@ -387,7 +365,7 @@ fn row(entry: &Entry, layout: TableLayout, outages: &Outages) -> Markup {
     };
 
     html! {
-        tr {
+        tr id={ "entry-" (entry.href) } {
             th scope="row" {
                 a href={ "/" (page) "?path=" (entry.href) } {
                     @if is_search { (entry.path) } @else { (entry.name) }
@@ -396,17 +374,25 @@ fn row(entry: &Entry, layout: TableLayout, outages: &Outages) -> Markup {
             }
             (number("Size", if is_directory { String::new() } else { bytes(entry.size) }))
             (number("Modified", ago(&entry.modified)))
-            (number("Copies", entry.pin.as_ref().map(|pin| outages.count(pin)).unwrap_or_default()))
+            (number("Copies", entry.pin.as_ref().map(|pin| outages.count(&pin.details)).unwrap_or_default()))
             (cell("Locations", locations))
-            @if layout.can_edit { (number("", edit_links(entry))) }
+            @if layout.has_actions { (number("", action_links(view, entry))) }
         }
     }
 }
 
-/// Renders the links that rename and delete an entry, unless it is among the read-only snapshots.
-fn edit_links(entry: &Entry) -> Markup {
+/// Renders the links that rename and delete an entry or, in a snapshot, download and restore it.
+fn action_links(view: &View, entry: &ListedEntry) -> Markup {
     html! {
-        @if !is_in_snapshots(entry.href.as_bytes()) {
+        @if is_in_snapshots(entry.href.as_bytes()) {
+            @if entry.kind == "file" {
+                a href={ "/api/files/" (entry.href) } download=(entry.name)
+                    aria-label={ "Download " (entry.name) } { "Download" }
+            }
+            @if let Some(url) = restore_url(view, &entry.href) {
+                a href=(url) aria-label={ "Restore " (entry.name) } { "Restore…" }
+            }
+        } @else {
             a href={ "/files/rename?path=" (entry.href) }
                 aria-label={ "Rename " (entry.name) } { "Rename" }
             a.bad href={ "/files/delete?path=" (entry.href) }

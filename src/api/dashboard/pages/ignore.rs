@@ -9,7 +9,6 @@ use cairnfs_volume::protocol::operations::policy::ignore::{
 use maud::{Markup, html};
 
 use crate::api::auth::Role;
-use crate::api::dashboard::action::Action;
 use crate::api::dashboard::components::{
     bytes, cell, confirm_or_cancel, head, number, primary_button, sentence,
 };
@@ -42,7 +41,7 @@ async fn page(view: &View, fields: &Fields) -> Page {
         @if rules.is_empty() {
             p.empty { "No ignore rules yet." }
         } @else {
-            table {
+            table #rules data-dated {
                 (head(&["Pattern", "Folder", "#Files", "#Size", "Actions"]))
                 tbody { @for rule in &rules { (row(rule, is_admin)) } }
             }
@@ -122,5 +121,5 @@ pub(crate) async fn change(view: View, mut fields: Fields) -> FormResult {
             }
         }
     }
-    view.change(Action::ChangeIgnoreRules, request, PAGE).await
+    view.change(request, PAGE).await
 }

@@ -4,12 +4,9 @@
 //! action that the pressed button names in the form field `do`.
 
 pub(super) mod activity;
-pub(super) mod add_backend;
-pub(super) mod backend;
 pub(super) mod backends;
 pub(super) mod backups;
 pub(super) mod cluster;
-pub(super) mod drain;
 pub(super) mod events;
 pub(super) mod file;
 pub(super) mod file_edits;
@@ -24,3 +21,4 @@ pub(super) mod reference;
 pub(super) mod sign_in;
 pub(super) mod snapshots;
 pub(super) mod trends;
+pub(super) mod upload;

@@ -13,19 +13,21 @@ use cairnfs_metadata::{EventQuery, Severity};
 use cairnfs_volume::protocol::operations::backup::BackupRecord;
 use cairnfs_volume::protocol::operations::status::cluster::GetCluster;
 use cairnfs_volume::protocol::operations::status::events::ListEvents;
-use cairnfs_volume::protocol::operations::status::report::{Alarm, GetStatus, Move, VolumeState};
+use cairnfs_volume::protocol::operations::status::report::{Alarm, GetStatus, VolumeState};
 use cairnfs_volume::protocol::operations::status::safety::Safety;
 use cairnfs_volume::protocol::operations::status::volume::{Location, VolumeStatus};
 use maud::{Markup, html};
 
+use super::backends::moves::progress_section;
 use super::events::{event_list, kinds_without_requests};
 use crate::api::auth::Role;
 use crate::api::dashboard::components::{
-    BadgeStyle, Share, ago, backend_style, badge, bytes, capital, cell, counted, detail,
-    explained_fact, fact, format_duration, head, inline_code, number, privacy_badges, progress,
-    read_time, sentence, shares, used_space, volume_style,
+    BadgeStyle, Share, ago, backend_style, badge, bytes, cell, counted, detail, explained_fact,
+    fact, format_duration, head, inline_code, number, privacy_badges, read_time, sentence, shares,
+    used_space, volume_style,
 };
 use crate::api::dashboard::copies::Outages;
+use crate::api::dashboard::next_step;
 use crate::api::dashboard::response::Page;
 use crate::api::dashboard::view::View;
 use crate::api::error::Problem;
@@ -62,10 +64,10 @@ pub(crate) async fn overview(view: View) -> Page {
                 (cluster_link(&view, &status).await?)
             }
         }
+        div #moves data-live { (progress_section(&view, &status)) }
         div #pins data-live {
             @if status.pins.total > 0 { (copy_states(&status)) }
-            (migration_progress(&status.moves))
-        }
+                    }
         section #places data-live aria-labelledby="backends" {
             h2 #backends { "Backends" }
             (backend_table(&status.backends, &status.safety))
@@ -103,22 +105,33 @@ fn summary(view: &View, status: &VolumeStatus) -> Markup {
     let shows_paths = view.caller.user.is_none();
     let safety = &status.safety;
     html! {
-        p.state { (state) }
+        // The stylesheet shows the second badge instead of the first while the page is out of date.
+        p.state { (state) span.badge.unknown { "Unknown" } }
         h1.summary { (inline_code(verdict)) }
         @if !causes.is_empty() { p { (inline_code(causes)) } }
         @if let Some(step) = &status.next_step {
             p.next { strong { "Next step: " } (sentence(step)) }
+            (next_step::controls_or_events(view, step))
         }
-        (alarms(&status.alarms))
+        (alarms(view, &status.alarms))
         (unplugged_disks(safety))
         @if safety.unreplicated.files > 0 { p { "Open files: " (safety.unreplicated) "." } }
-        @for warning in &safety.warnings { p.notice.warn { (sentence(warning)) } }
-        @for note in &safety.notes { p.notice { (sentence(note)) } }
+        (warnings(view, status))
+        @for note in &safety.notes { div.notice { p { (sentence(note)) } (next_step::controls(view, note)) } }
         @for hold in &safety.holds { p { "Held restore point: " (hold) "." } }
         @if is_empty {
             p { "Copy files into the mount, or " a href="/files" { "upload them here" } "." }
         }
         (facts(status, shows_paths))
+    }
+}
+
+/// Renders the warnings of `cairn status`.
+pub(super) fn warnings(view: &View, status: &VolumeStatus) -> Markup {
+    html! {
+        @for warning in status.warnings() {
+            div.notice.warn { p { (sentence(&warning)) } (next_step::controls(view, &warning)) }
+        }
     }
 }
 
@@ -133,12 +146,13 @@ fn unplugged_disks(safety: &Safety) -> Markup {
 }
 
 /// Renders the active alarms with their advice.
-fn alarms(active: &[Alarm]) -> Markup {
+fn alarms(view: &View, active: &[Alarm]) -> Markup {
     html! {
         @for alarm in active {
             div.notice.bad {
                 p.whole { strong { "Alarm: " } (sentence(&alarm.detail)) }
                 p { (sentence(&alarm.advice)) " " span.quiet { "Started " (ago(&alarm.since)) "." } }
+                (next_step::controls(view, &alarm.advice))
             }
         }
     }
@@ -199,7 +213,7 @@ fn last_checkpoint(status: &VolumeStatus) -> Markup {
 fn facts(status: &VolumeStatus, shows_paths: bool) -> Markup {
     let queue = &status.queue;
     html! {
-        dl.facts {
+        dl #figures .facts {
             (fact("Files", grouped(status.files)))
             (fact("Total size", bytes(status.bytes)))
             @if status.pins.total > 0 { (fully_copied_fact(status)) }
@@ -288,26 +302,13 @@ fn copy_states(status: &VolumeStatus) -> Markup {
     }
 }
 
-/// Renders the progress of replica migrations.
-pub(crate) fn migration_progress(jobs: &[Move]) -> Markup {
-    html! {
-        @for job in jobs {
-            p {
-                (capital(&job.what)) ": "
-                (progress(&job.what, job.moved, Some(job.moved + job.left)))
-                " files, " (bytes(job.left_bytes)) " remaining."
-            }
-        }
-    }
-}
-
 fn backend_table(locations: &[Location], safety: &Safety) -> Markup {
     html! {
         table {
             (head(&["Name", "State", "Privacy", "Can restore alone", "#Copies", "#Used", "#Read latency"]))
             tbody {
                 @for backend in locations {
-                    tr {
+                    tr id={ "backend-" (backend.id) } {
                         th scope="row" { a href={ "/backends/" (backend.id) } { (backend.id) } }
                         (cell("State", backend_state(backend)))
                         (cell("Privacy", privacy_badges(locations, &backend.id)))

@@ -8,7 +8,7 @@ use axum::response::IntoResponse;
 use cairnfs_base::types::grouped;
 use cairnfs_metadata::EventQuery;
 use cairnfs_volume::protocol::operations::pins::{
-    GetPinStatus, Pin, PinsUnpinned, ReplicatePins, SelectedPin, Unpin, VerifyPins, What,
+    GetPinStatus, ListedPin, PinsUnpinned, ReplicatePins, Unpin, VerifyPins, What,
 };
 use cairnfs_volume::protocol::operations::queue::{CancelQueued, RetryQueued};
 use cairnfs_volume::protocol::operations::status::events::ListEvents;
@@ -16,7 +16,6 @@ use maud::{Markup, html};
 
 use super::events::event_list;
 use crate::api::auth::Role;
-use crate::api::dashboard::action::Action;
 use crate::api::dashboard::components::{
     button, bytes, confirm_or_cancel, counted, danger_button, fact, file_link, head, number,
 };
@@ -34,13 +33,12 @@ const PREVIEW_FILES: usize = 100;
 /// Serves `GET /pins/CID`.
 pub(crate) async fn pin(view: View, PathParam(id): PathParam) -> Page {
     let status = view.call(GetPinStatus { of: vec![What::Cid(id.clone())] }).await?;
-    let Some(SelectedPin::Stored(stored)) = status.into_pins().into_iter().next() else {
+    let Some(ListedPin { details: pin, .. }) = status.into_stored() else {
         let text = format!("no file in this volume has the CID {id}");
         return Err(Problem::new(ProblemCode::NotFound, text).into());
     };
 
-    let paths = stored.details.paths.clone();
-    let pin = Pin::from(*stored);
+    let paths = &pin.paths;
     let unlisted_files = pin.files.saturating_sub(paths.len() as u64);
     let query =
         EventQuery { subject: Some(id.clone()), limit: HISTORY_EVENTS, ..EventQuery::default() };
@@ -56,14 +54,14 @@ pub(crate) async fn pin(view: View, PathParam(id): PathParam) -> Page {
             "CID " code.whole { (id) } " "
             button type="button" data-copy=(id) hidden { "Copy CID" }
         }
-        dl.facts {
+        dl #figures .facts data-live {
             (fact("Size", bytes(pin.size)))
             (fact("Copies", outages.count(&pin)))
             (fact("Used by", used_by))
         }
         @if !paths.is_empty() {
             ul.whole {
-                @for path in &paths { li { (file_link(path)) } }
+                @for path in paths { li { (file_link(path)) } }
                 @if unlisted_files > 0 { li { "and " (grouped(unlisted_files)) " more, current or saved" } }
             }
         }
@@ -93,31 +91,30 @@ pub(crate) async fn pin(view: View, PathParam(id): PathParam) -> Page {
 /// Handles `POST /pins`: applies an action to the selected pins.
 pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
     let cids = fields.values_of("cid");
-    if cids.is_empty() {
-        let problem = Problem::new(ProblemCode::Usage, "no pins selected");
-        return Err(problem.hint("go back and select at least one").into());
-    }
-
     let of: Vec<What> = cids.iter().cloned().map(What::Cid).collect();
     // Accept only a pin page as the place to return to, so that a form cannot redirect elsewhere.
     let requested_back = fields.value("back");
     let back = if requested_back.starts_with("/pins") { requested_back } else { "/pins" };
+    // To some requests, an empty selection means everything.
+    if cids.is_empty() {
+        return Ok(View::redirect(back, &[]));
+    }
 
     match (fields.non_empty("to"), fields.value("do")) {
         // A chosen destination backend implies replication, whatever `do` says.
         (to @ Some(_), _) | (to, "replicate") => {
-            view.change(Action::Replicate, ReplicatePins { of, to, wait: true }, back).await
+            view.change(ReplicatePins { of, to, wait: true }, back).await
         }
-        (None, "verify") => view.change(Action::Verify, VerifyPins::all_replicas(of), back).await,
-        (None, "retry") => view.change(Action::Retry, RetryQueued { of }, back).await,
-        (None, "cancel") => view.change(Action::Postpone, CancelQueued { of }, back).await,
+        (None, "verify") => view.change(VerifyPins::all_replicas(of), back).await,
+        (None, "retry") => view.change(RetryQueued { of }, back).await,
+        (None, "cancel") => view.change(CancelQueued { of }, back).await,
         (None, "unpin") => {
-            view.caller.need(Action::Unpin.role())?;
+            view.caller.need(Role::Admin)?;
             let preview = view.call(Unpin { of, files: true, dry_run: true }).await?;
             Ok(view.page("Pins", &confirm_unpin(&preview, &cids, back)).into_response())
         }
         (None, "confirm_unpin") => {
-            view.change(Action::Unpin, Unpin { of, files: true, dry_run: false }, back).await
+            view.change(Unpin { of, files: true, dry_run: false }, back).await
         }
         _ => Err(fields.unknown()),
     }

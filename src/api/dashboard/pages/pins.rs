@@ -14,7 +14,7 @@ use axum::response::IntoResponse;
 use cairnfs_base::types::input::cid::is_cid_reference;
 use cairnfs_base::types::input::duration::parse_duration;
 use cairnfs_base::types::{ByteSize, Timestamp, path_in_url};
-use cairnfs_volume::protocol::operations::pins::{ListPins, ListedPin, Pin, What};
+use cairnfs_volume::protocol::operations::pins::{ListPins, ListedPin, What};
 use cairnfs_volume::protocol::operations::status::report::ListBackends;
 use cairnfs_volume::protocol::operations::status::volume::Location;
 use maud::{Markup, html};
@@ -76,7 +76,7 @@ const ORDERS: &[(&str, &str)] =
 /// One page of results.
 #[derive(Default)]
 struct Matches {
-    pins: Vec<Pin>,
+    pins: Vec<ListedPin>,
     /// Paths of the folders whose names match the search.
     folders: Vec<String>,
     /// The cursor of the next page, if there is one.
@@ -143,13 +143,13 @@ fn is_cid_prefix(text: &str) -> bool {
 
 /// Prepares a pin for display. Its path becomes one outside the snapshots if it has any, and its
 /// file count becomes the number of its known paths that are outside the snapshots.
-pub(super) fn with_current_path(mut pin: ListedPin) -> Pin {
+pub(super) fn with_current_path(mut pin: ListedPin) -> ListedPin {
     let is_current = |path: &&String| !files::is_in_snapshots(path.as_bytes());
     let paths = || pin.path.iter().chain(&pin.details.paths);
     let path = paths().find(is_current).or_else(|| paths().next()).cloned();
     pin.path = path;
     pin.details.files = pin.details.paths.iter().filter(is_current).count() as u64;
-    pin.into()
+    pin
 }
 
 /// Repeats `request` until a page is full, because each response covers a bounded number of pins.
@@ -208,9 +208,9 @@ async fn find(view: &View, term: &str, mut request: ListPins) -> Result<Matches,
     };
 
     match sort.as_deref() {
-        Some("size") => matches.pins.sort_by_key(|pin| Reverse(pin.size)),
+        Some("size") => matches.pins.sort_by_key(|pin| Reverse(pin.details.size)),
         // The only other choice in `ORDERS` is `age`.
-        Some(_) => matches.pins.sort_by(|a, b| a.created.cmp(&b.created)),
+        Some(_) => matches.pins.sort_by(|a, b| a.details.created.cmp(&b.details.created)),
         None => {}
     }
     Ok(matches)
@@ -269,20 +269,16 @@ pub(crate) async fn pins(view: View, mut fields: Fields) -> FormResult {
                 @for folder in &matches.folders { " " a href=(search_url(folder)) { (folder) } }
             }
         }
-        @if !matches.pins.is_empty() {
+        @if fields.is_valid() {
             form #bulk method="post" action="/pins" {
                 input type="hidden" name="back" value=(first_page);
                 @if view.may(Role::Operator) { (bulk_actions(&view, &backends)) }
-                (pin_table(&matches.pins, view.may(Role::Operator), &Outages::of(&backends)))
-            }
-        } @else if fields.is_valid() {
-            p.empty {
-                @if next.is_some() {
-                    "No matches so far. Continue on the next page."
-                } @else if term.is_empty() && filters.is_empty() {
-                    "No pins yet. Each file gets one when it is written."
-                } @else {
-                    "No files match. " a href="/pins" { "Show all pins" }
+                div #matches data-live {
+                    @if matches.pins.is_empty() {
+                        (empty_notice(next.is_some(), !term.is_empty() || !filters.is_empty()))
+                    } @else {
+                        (pin_table(&matches.pins, view.may(Role::Operator), &Outages::of(&backends)))
+                    }
                 }
             }
         }
@@ -290,6 +286,20 @@ pub(crate) async fn pins(view: View, mut fields: Fields) -> FormResult {
     };
     let page = view.page("Pins", &body);
     Ok(if fields.is_valid() { page.into_response() } else { rejected(page) })
+}
+
+fn empty_notice(has_next_page: bool, is_filtered: bool) -> Markup {
+    html! {
+        p.empty {
+            @if has_next_page {
+                "No matches so far. Continue on the next page."
+            } @else if is_filtered {
+                "No files match. " a href="/pins" { "Show all pins" }
+            } @else {
+                "No pins yet. Each file gets one when it is written."
+            }
+        }
+    }
 }
 
 fn search_form(fields: &Fields, backends: &[Location]) -> Markup {
@@ -334,14 +344,15 @@ fn bulk_actions(view: &View, backends: &[Location]) -> Markup {
     }
 }
 
-fn pin_table(pins: &[Pin], has_checkboxes: bool, outages: &Outages) -> Markup {
+fn pin_table(pins: &[ListedPin], has_checkboxes: bool, outages: &Outages) -> Markup {
     html! {
         table {
             (head(&["File and CID", "#Size", "#Copies", "Locations"]))
             tbody {
                 @for pin in pins {
-                    @let id = pin.cid.as_deref().unwrap_or_default();
-                    tr data-cid=(id) {
+                    @let details = &pin.details;
+                    @let id = &details.cid;
+                    tr id={ "pin-" (id) } data-cid=(id) draggable=[has_checkboxes.then_some("true")] {
                         th scope="row" {
                             @if has_checkboxes {
                                 input type="checkbox" name="cid" value=(id)
@@ -350,11 +361,11 @@ fn pin_table(pins: &[Pin], has_checkboxes: bool, outages: &Outages) -> Markup {
                             }
                             (pin_name(pin))
                         }
-                        (number("Size", bytes(pin.size)))
-                        (number("Copies", outages.count(pin)))
+                        (number("Size", bytes(details.size)))
+                        (number("Copies", outages.count(details)))
                         (cell("Locations", html! {
-                            (outages.badges(pin))
-                            @if !pin.missing.is_empty() { p.help { (pin.missing) } }
+                            (outages.badges(details))
+                            @if !details.missing.is_empty() { p.help { (details.missing) } }
                         }))
                     }
                 }

@@ -18,7 +18,6 @@ use cairnfs_volume::protocol::operations::status::report::ListBackends;
 use maud::{Markup, html};
 
 use crate::api::auth::Role;
-use crate::api::dashboard::action::Action;
 use crate::api::dashboard::components::{button, cell, head, primary_button};
 use crate::api::dashboard::fields::Fields;
 use crate::api::dashboard::input::Input;
@@ -171,8 +170,11 @@ fn check_counts(fields: &mut Fields) {
     }
 }
 
-/// Converts the form to policy text, and marks the invalid fields.
-fn policy_text(fields: &mut Fields) -> String {
+/// Returns the policy text for what the user has changed from `saved`, and marks the invalid fields.
+fn changed_policy_text(fields: &mut Fields, saved: &Fields) -> String {
+    let names = || single_valued_names().chain(BACKEND_LISTS.map(|input| input.name));
+    fields.rebase(saved, names());
+
     check_counts(fields);
     for name in single_valued_names() {
         if fields.error(name).is_none()
@@ -182,10 +184,9 @@ fn policy_text(fields: &mut Fields) -> String {
         }
     }
 
-    let single_valued = single_valued_names().map(|name| format!("{name}={}", fields.value(name)));
-    let lists = BACKEND_LISTS
-        .map(|Input { name, .. }| format!("{name}={}", fields.values_of(name).join("/")));
-    single_valued.chain(lists).collect::<Vec<_>>().join(",")
+    let changed = names().filter(|name| fields.differs_from(saved, name));
+    let parts = changed.map(|name| format!("{name}={}", fields.values_of(name).join("/").trim()));
+    parts.collect::<Vec<_>>().join(",")
 }
 
 /// The form that was submitted and is shown again. The others show the current values.
@@ -217,7 +218,7 @@ async fn page(view: &View, submitted: Submitted) -> Page {
     let body = html! {
         h1 { "Policies" }
         (submitted.notice)
-        section aria-labelledby="own" {
+        section #policy data-live aria-labelledby="own" {
             h2 #own { "Volume policy" }
             @if is_admin {
                 (policy_form(policy, &saved, &backend_ids))
@@ -226,7 +227,7 @@ async fn page(view: &View, submitted: Submitted) -> Page {
             }
         }
         @if is_admin {
-            section aria-labelledby="maintenance" {
+            section #settings data-live aria-labelledby="maintenance" {
                 h2 #maintenance { "Maintenance and alarms" }
                 (settings_form::form(&settings))
             }
@@ -241,26 +242,45 @@ async fn page(view: &View, submitted: Submitted) -> Page {
         section aria-labelledby="named" {
             h2 #named { "Named policies" }
             p.quiet { "To assign one, open a file or folder under " a href="/files" { "Files" } "." }
-            (named_policies(&policies, is_admin.then_some(&submitted.named_policy)))
+            div #definitions data-live { (named_policies(&policies, is_admin)) }
+            @if is_admin {
+                form method="post" action="/policies" {
+                    div.grid { (NAME.text(&submitted.named_policy)) (DEFINITION.text(&submitted.named_policy)) }
+                    p.actions { (button("define", "Define policy")) }
+                }
+            }
         }
     };
     Ok(view.page("Policies", &body))
 }
 
+/// Returns the choices for a list of backends. It starts with those that it has, which keeps their
+/// order, and any that are not backends at present.
+fn backend_choices(mut listed: Vec<String>, backends: &[&str]) -> Vec<String> {
+    for id in backends {
+        if !listed.iter().any(|other| other == id) {
+            listed.push((*id).to_owned());
+        }
+    }
+    listed
+}
+
 /// Renders the policy form. Its advanced part is open if it has an error or differs from `saved`.
 fn policy_form(fields: &Fields, saved: &Fields, backends: &[&str]) -> Markup {
     let is_open = fields.has_error_in(advanced_names())
-        || advanced_names().any(|name| fields.values_of(name) != saved.values_of(name));
+        || advanced_names().any(|name| fields.differs_from(saved, name));
     html! {
         form method="post" action="/policies" {
+            (fields.loaded_input())
             div.grid { @for input in COPY_COUNTS { (input.count(fields, MAX_COPIES)) } }
             details open[is_open] {
                 summary { "Advanced policy settings" }
                 div.grid {
                     @for Select { input, choices } in SELECTS { (input.select(fields, choices)) }
                 }
-                @if !backends.is_empty() {
-                    @for input in BACKEND_LISTS { (input.checkboxes(fields, backends)) }
+                @for input in BACKEND_LISTS {
+                    @let choices = backend_choices(saved.values_of(input.name), backends);
+                    @if !choices.is_empty() { (input.checkboxes(fields, &choices)) }
                 }
             }
             p.actions {
@@ -271,8 +291,7 @@ fn policy_form(fields: &Fields, saved: &Fields, backends: &[&str]) -> Markup {
     }
 }
 
-/// Renders the named policies and, for an admin, the `form` that defines one.
-fn named_policies(policies: &Policies, form: Option<&Fields>) -> Markup {
+fn named_policies(policies: &Policies, can_remove: bool) -> Markup {
     html! {
         @for name in &policies.undefined {
             p.notice.warn {
@@ -287,20 +306,14 @@ fn named_policies(policies: &Policies, form: Option<&Fields>) -> Markup {
                 (head(&["Name", "Definition", "Effective policy", "Actions"]))
                 tbody {
                     @for policy in &policies.policies {
-                        tr {
+                        tr id={ "policy-" (policy.name) } {
                             th scope="row" { (policy.name) }
                             (cell("Definition", html! { code { (policy.text) } }))
                             (cell("Effective policy", html! { code { (policy.policy) } }))
-                            (cell("", html! { @if form.is_some() { (remove_form(&policy.name)) } }))
+                            (cell("", html! { @if can_remove { (remove_form(&policy.name)) } }))
                         }
                     }
                 }
-            }
-        }
-        @if let Some(fields) = form {
-            form method="post" action="/policies" {
-                div.grid { (NAME.text(fields)) (DEFINITION.text(fields)) }
-                p.actions { (button("define", "Define policy")) }
             }
         }
     }
@@ -321,26 +334,29 @@ fn remove_form(name: &str) -> Markup {
 pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
     view.caller.need(Role::Admin)?;
     match fields.value("do") {
-        "preview" => set_policy(&view, Action::PreviewPolicy, fields).await,
-        "apply" => set_policy(&view, Action::SetPolicy, fields).await,
+        "preview" | "apply" => set_policy(&view, fields).await,
         "settings" => set_settings(&view, fields).await,
         "define" => define_policy(&view, fields).await,
         "remove" => {
             let request = RemovePolicy { name: fields.value("name").to_owned() };
-            view.change(Action::RemovePolicy, request, "/policies").await
+            view.change(request, "/policies").await
         }
         _ => Err(fields.unknown()),
     }
 }
 
-/// Saves or previews the volume's policy, as `action` says. A saved policy redirects; a preview or
+/// Saves or previews the volume's policy, as the button says. A saved policy redirects; a preview or
 /// an error shows the form again with the submitted values.
-async fn set_policy(view: &View, action: Action, mut fields: Fields) -> FormResult {
-    let text = policy_text(&mut fields);
-    let dry_run = action == Action::PreviewPolicy;
+async fn set_policy(view: &View, mut fields: Fields) -> FormResult {
+    let saved = policy_values(&view.call(GetSettings {}).await?.values);
+    let text = changed_policy_text(&mut fields, &saved);
+    let dry_run = fields.value("do") == "preview";
     let mut notice = html! {};
     let mut is_accepted = false;
-    if fields.is_valid() {
+    if fields.is_valid() && text.is_empty() {
+        notice = html! { p.notice role="status" { "The policy has these values already." } };
+        is_accepted = true;
+    } else if fields.is_valid() {
         let change = PreviewPolicy { scope: PolicyScope::Volume, text: text.clone() };
         if !dry_run
             && let Some(page) = confirm_policy::question(view, change, &fields, "/policies").await?
@@ -348,7 +364,7 @@ async fn set_policy(view: &View, action: Action, mut fields: Fields) -> FormResu
             return Ok(page);
         }
 
-        let job = view.run(action, SetPolicy { path: None, text, dry_run }).await?;
+        let job = view.run(SetPolicy { path: None, text, dry_run }).await?;
         is_accepted = job.problem.is_none();
         if is_accepted && !dry_run {
             return Ok(View::redirect("/policies", &[job]));
@@ -367,7 +383,7 @@ async fn set_settings(view: &View, mut fields: Fields) -> FormResult {
     let request = settings_form::parse_form(&mut fields, &current);
     let mut notice = html! {};
     if fields.is_valid() {
-        let job = view.run(Action::SetSettings, request).await?;
+        let job = view.run(request).await?;
         if job.problem.is_none() {
             return Ok(View::redirect("/policies", &[job]));
         }
@@ -390,7 +406,7 @@ async fn define_policy(view: &View, mut fields: Fields) -> FormResult {
             return Ok(page);
         }
 
-        let job = view.run(Action::DefinePolicy, DefinePolicy { name, text }).await?;
+        let job = view.run(DefinePolicy { name, text }).await?;
         let Some(problem) = job.problem else { return Ok(View::redirect("/policies", &[job])) };
         fields.reject("text", problem);
     }
@@ -412,7 +428,8 @@ mod tests {
         let mut policy: Policy = "min=1,target=4,max=6,level=ALL,distinct=site".parse().unwrap();
         policy.exclude.insert("b".parse().unwrap());
         policy.exclude.insert("c".parse().unwrap());
-        let text = policy_text(&mut policy_values(&policy));
+        let text =
+            changed_policy_text(&mut policy_values(&policy), &policy_values(&Policy::default()));
         assert_eq!(text.parse::<Policy>().unwrap(), policy, "{text}");
 
         let shown = serde_json::to_value(&policy).unwrap();

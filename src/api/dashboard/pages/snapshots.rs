@@ -1,22 +1,20 @@
-//! The page that lists, creates, restores and deletes snapshots.
+//! The page that lists, creates and deletes snapshots.
 //!
 //! A snapshot is a read-only copy of a folder at one moment. Some of the listed ones are restore
 //! points, on which a hold can be placed.
 //!
-//! Restoring and deleting each have a confirmation page, which the query selects. Every form posts
-//! to [`change`], which runs the action as a job and shows a failure at the field that caused it.
+//! A snapshot is browsed and restored like any other earlier state, on the pages in `past`.
 
+use axum::response::IntoResponse;
 use cairnfs_base::types::{grouped, path_in_url};
-use cairnfs_metadata::SNAPSHOTS_FOLDER;
-use cairnfs_volume::protocol::operations::past::SuggestDestination;
 use cairnfs_volume::protocol::operations::snapshot::{
-    CreateSnapshot, HoldSnapshot, ListSnapshots, RemoveSnapshot, RestoreSnapshot, Snapshot,
+    CreateSnapshot, HoldSnapshot, ListSnapshots, RemoveSnapshot, Snapshot,
 };
 use maud::{Markup, html};
 
-use super::files::listing_url;
+use super::files::{components, is_in_snapshots};
+use super::past::entries::page_url;
 use crate::api::auth::Role;
-use crate::api::dashboard::action::Action;
 use crate::api::dashboard::components::{
     badge, button, bytes, cell, confirm_or_cancel, counted, head, moment, number, primary_button,
 };
@@ -25,22 +23,10 @@ use crate::api::dashboard::input::Input;
 use crate::api::dashboard::response::{FormResult, Page, rejected};
 use crate::api::dashboard::view::View;
 use crate::api::error::{Problem, ProblemCode};
+use crate::api::extract::VolumePath;
 
 const NAME: Input = Input::new("name", "Name", "Leave empty to use the current time.");
 const FOLDER: Input = Input::new("folder", "Folder", "Leave empty for the whole volume.");
-const SOURCE: Input = Input::new(
-    "source",
-    "File or folder",
-    "A path inside the snapshot. Leave empty to restore everything.",
-);
-const DESTINATION: Input =
-    Input::new("to", "Restore to", "A path that does not exist yet. Nothing is overwritten.")
-        .required();
-
-/// Returns the path in the field `name`, without leading and trailing slashes.
-fn path_field(fields: &Fields, name: &str) -> Vec<u8> {
-    fields.value(name).trim_matches('/').into()
-}
 
 async fn find_snapshot(view: &View, name: &str) -> Result<Snapshot, Problem> {
     let snapshots = view.call(ListSnapshots {}).await?.snapshots;
@@ -49,17 +35,42 @@ async fn find_snapshot(view: &View, name: &str) -> Result<Snapshot, Problem> {
     })
 }
 
-/// Serves `GET /snapshots`, or with `restore=NAME` or `delete=NAME` the form for that action.
-pub(crate) async fn snapshots(view: View, query: Fields) -> Page {
-    if let Some(name) = query.raw("restore") {
-        let path = find_snapshot(&view, name).await?.path.into_bytes();
-        let fields = Fields::of([("to", view.call(SuggestDestination { path }).await?.unused)]);
-        return restore_page(&view, name, &fields).await;
+/// Returns the URL that restores an entry of the snapshots' folder, if the caller may. `url_path` is
+/// its percent-encoded path.
+pub(super) fn restore_url(view: &View, url_path: &str) -> Option<String> {
+    let is_in_a_snapshot =
+        is_in_snapshots(url_path.as_bytes()) && components(url_path.as_bytes()).len() > 1;
+    let is_allowed = view.caller.need_all_files().is_ok();
+    (is_in_a_snapshot && is_allowed).then(|| format!("/snapshots?path={url_path}"))
+}
+
+/// Serves `GET /snapshots`, or with `delete=NAME` the confirmation. With the `path` of an entry in
+/// the snapshots' folder, it leads to the page that restores that entry.
+pub(crate) async fn snapshots(
+    view: View,
+    VolumePath(path): VolumePath,
+    query: Fields,
+) -> FormResult {
+    if let [_, name, inside @ ..] = components(&path.unwrap_or_default()).as_slice() {
+        let name = String::from_utf8_lossy(name);
+        let snapshots = view.call(ListSnapshots {}).await?.snapshots;
+        // An automatic restore point is not listed, and is of the whole volume.
+        let snapshot = snapshots.iter().find(|snapshot| snapshot.name == name);
+        let folder = snapshot.map_or("", |snapshot| &snapshot.path);
+        let original = [components(folder.as_bytes()).as_slice(), inside].concat().join(&b'/');
+        return Ok(View::redirect(&page_url("/restore", &original, Some(&name)), &[]));
     }
-    if let Some(name) = query.raw("delete") {
-        return delete_page(&view, name).await;
-    }
-    list_page(&view, &Fields::default()).await
+
+    let page = match query.raw("delete") {
+        Some(name) => delete_page(&view, name).await?,
+        None => list_page(&view, &Fields::default()).await?,
+    };
+    Ok(page.into_response())
+}
+
+/// Returns the URL of `page` for the top folder of a snapshot.
+fn url_of(page: &str, snapshot: &Snapshot) -> String {
+    page_url(page, snapshot.path.trim_start_matches('/').as_bytes(), Some(&snapshot.name))
 }
 
 async fn list_page(view: &View, fields: &Fields) -> Page {
@@ -98,9 +109,9 @@ fn snapshot_table(view: &View, snapshots: &[Snapshot]) -> Markup {
             (head(&columns[..column_count]))
             tbody {
                 @for snapshot in snapshots.iter().rev() {
-                    tr {
+                    tr id={ "snapshot-" (path_in_url(snapshot.name.as_bytes())) } {
                         th scope="row" {
-                            a href=(browse_url(snapshot)) { (snapshot.name) }
+                            a href=(url_of("/past", snapshot)) { (snapshot.name) }
                             @if snapshot.held { " " (badge("plain", "held")) }
                             @if snapshot.incomplete { " " (badge("warn", "incomplete")) }
                         }
@@ -116,23 +127,13 @@ fn snapshot_table(view: &View, snapshots: &[Snapshot]) -> Markup {
     }
 }
 
-/// Returns the address of the page that lists a snapshot's files.
-fn browse_url(snapshot: &Snapshot) -> String {
-    let name = snapshot.name.as_bytes();
-    if snapshot.restore_point {
-        format!("/past?at={}", path_in_url(name))
-    } else {
-        listing_url(&[SNAPSHOTS_FOLDER, b"/", name].concat())
-    }
-}
-
 fn actions(snapshot: &Snapshot) -> Markup {
     let name = &snapshot.name;
     let encoded_name = path_in_url(name.as_bytes());
     let hold = if snapshot.held { button("release", "Release") } else { button("hold", "Hold") };
     html! {
-        a href={ "/snapshots?restore=" (encoded_name) }
-            aria-label={ "Restore " (name) } { "Restore" }
+        a href=(url_of("/restore", snapshot))
+            aria-label={ "Restore " (name) } { "Restore…" }
         a.bad href={ "/snapshots?delete=" (encoded_name) }
             aria-label={ "Delete " (name) } { "Delete" }
         @if snapshot.restore_point {
@@ -144,42 +145,17 @@ fn actions(snapshot: &Snapshot) -> Markup {
     }
 }
 
-/// Renders the top of a confirmation page, whose heading asks whether to `verb` the snapshot.
-fn confirmation_header(verb: &str, snapshot: &Snapshot) -> Markup {
-    html! {
+async fn delete_page(view: &View, name: &str) -> Page {
+    view.caller.need(Role::Admin)?;
+    let snapshot = find_snapshot(view, name).await?;
+    let body = html! {
         nav.way aria-label="Snapshots" { a href="/snapshots" { "All snapshots" } }
-        h1 { (verb) " " (snapshot.name) "?" }
+        h1 { "Delete " (snapshot.name) "?" }
         p {
             "This snapshot holds " (counted(snapshot.files, "file", "files"))
             " (" (bytes(snapshot.bytes)) ") from " (snapshot.path)
             ", as of " (moment(&snapshot.created)) "."
         }
-    }
-}
-
-async fn restore_page(view: &View, name: &str, fields: &Fields) -> Page {
-    view.caller.need(Action::RestoreSnapshot.role())?;
-    let snapshot = find_snapshot(view, name).await?;
-    let body = html! {
-        (confirmation_header("Restore", &snapshot))
-        form.stack method="post" action="/snapshots" {
-            input type="hidden" name="snapshot" value=(name);
-            (SOURCE.text(fields))
-            (DESTINATION.text(fields))
-            p.actions {
-                (primary_button("restore", "Restore"))
-                a.button href="/snapshots" { "Cancel" }
-            }
-        }
-    };
-    Ok(view.page("Snapshots", &body))
-}
-
-async fn delete_page(view: &View, name: &str) -> Page {
-    view.caller.need(Action::RemoveSnapshot.role())?;
-    let snapshot = find_snapshot(view, name).await?;
-    let body = html! {
-        (confirmation_header("Delete", &snapshot))
         p.notice.bad {
             "Files and versions that exist only in this snapshot are lost. "
             "The current files are not affected."
@@ -197,22 +173,21 @@ pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
     let name = fields.raw("snapshot").unwrap_or_default().to_owned();
     match fields.value("do") {
         "create" => create(&view, fields).await,
-        "restore" => restore(&view, &name, fields).await,
         action @ ("hold" | "release") => {
             let request = HoldSnapshot { name, held: action == "hold" };
-            view.change(Action::HoldSnapshot, request, "/snapshots").await
+            view.change(request, "/snapshots").await
         }
-        "delete" => {
-            view.change(Action::RemoveSnapshot, RemoveSnapshot { name }, "/snapshots").await
-        }
+        "delete" => view.change(RemoveSnapshot { name }, "/snapshots").await,
         _ => Err(fields.unknown()),
     }
 }
 
 async fn create(view: &View, mut fields: Fields) -> FormResult {
-    let request =
-        CreateSnapshot { name: fields.non_empty("name"), path: path_field(&fields, "folder") };
-    let job = view.run(Action::CreateSnapshot, request).await?;
+    let request = CreateSnapshot {
+        name: fields.non_empty("name"),
+        path: fields.value("folder").trim_matches('/').into(),
+    };
+    let job = view.run(request).await?;
     let Some(problem) = job.problem else {
         return Ok(View::redirect("/snapshots", &[job]));
     };
@@ -224,21 +199,4 @@ async fn create(view: &View, mut fields: Fields) -> FormResult {
     };
     fields.reject(field, format!("cannot create the snapshot: {problem}"));
     Ok(rejected(list_page(view, &fields).await?))
-}
-
-async fn restore(view: &View, name: &str, mut fields: Fields) -> FormResult {
-    let request = RestoreSnapshot {
-        name: name.to_owned(),
-        path: path_field(&fields, "source"),
-        to: path_field(&fields, "to"),
-    };
-    let job = view.run(Action::RestoreSnapshot, request).await?;
-    let Some(problem) = job.problem else {
-        return Ok(View::redirect("/snapshots", &[job]));
-    };
-
-    // Only an error about the source names the snapshot.
-    let field = if problem.contains(&format!("`{name}`")) { "source" } else { "to" };
-    fields.reject(field, format!("cannot restore it: {problem}"));
-    Ok(rejected(restore_page(view, name, &fields).await?))
 }

@@ -16,7 +16,6 @@ use maud::{Markup, html};
 use serde::Deserialize;
 
 use crate::api::auth::Role;
-use crate::api::dashboard::action::Action;
 use crate::api::dashboard::chart::{Line, TimeAxis, slope};
 use crate::api::dashboard::components::{button, bytes, format_duration, money};
 use crate::api::dashboard::fields::Fields;
@@ -183,7 +182,7 @@ pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
         return Err(fields.unknown());
     }
     let request = MapPins { path: fields.path("path") };
-    view.change(Action::CountFiles, request, "/trends").await
+    view.change(request, "/trends").await
 }
 
 /// Extends each series to the present, because the latest sample can be a minute old.
@@ -268,17 +267,30 @@ fn storage_ratio_chart(history: &History) -> Markup {
     time_axis(history).chart(title, &[line], |value| format!("{value:.2} bytes"))
 }
 
+fn is_removed(status: &VolumeStatus, id: &str) -> bool {
+    status.backends.iter().all(|backend| backend.id != id)
+}
+
 fn render_chart(history: &History, status: &VolumeStatus, chart: &Chart) -> Markup {
-    let mut lines = Vec::new();
+    let mut named_series = Vec::new();
     for metric in chart.metrics {
         for series in history.series.iter().filter(|series| series.metric == metric.name) {
-            let name = series.backend.as_deref().unwrap_or(metric.label);
-            let colour = match &series.backend {
-                Some(id) => backend_colour(history, status, id),
-                None => lines.len(),
+            let name = match &series.backend {
+                Some(id) if is_removed(status, id) => format!("{id} (removed)"),
+                Some(id) => id.clone(),
+                None => metric.label.to_owned(),
             };
-            lines.push(Line { name, colour, newest: series.newest, points: &series.points });
+            named_series.push((name, series));
         }
+    }
+
+    let mut lines = Vec::new();
+    for (name, series) in &named_series {
+        let colour = match &series.backend {
+            Some(id) => backend_colour(history, status, id),
+            None => lines.len(),
+        };
+        lines.push(Line { name, colour, newest: series.newest, points: &series.points });
     }
 
     if lines.is_empty() {
@@ -306,7 +318,7 @@ struct Forecast {
 /// backend's free space and the total file size have a limit.
 fn forecast(series: &Series, growth: f64, status: &VolumeStatus) -> Option<Forecast> {
     match (series.metric.as_str(), &series.backend) {
-        ("backend_free_bytes", Some(backend)) => {
+        ("backend_free_bytes", Some(backend)) if !is_removed(status, backend) => {
             let seconds_left = seconds_until_full(series.newest, -growth)?;
             Some(Forecast { seconds_left, event: format!("{backend} will be full") })
         }

@@ -17,12 +17,11 @@ use cairnfs_volume::protocol::operations::backup::{
     BackupChange, ChangeBackup, DrillBackup, ExportBackup, ImportBackup, ImportedBackup,
     ListBackups, PruneBackups, TargetName, VerifyBackups,
 };
-use cairnfs_volume::protocol::request::{IntoMessage, Message};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-use crate::api::auth::Role;
-use crate::api::change::ChangeRequest;
+use crate::api::action::{Action, IntoAction};
+use crate::api::change::{ChangeRequest, Checked};
 use crate::api::error::{Problem, usage};
 use crate::api::extract::{JsonBody, PathParam, QueryParams};
 use crate::api::jobs::Job;
@@ -63,15 +62,6 @@ fn incremental_options(compress: Option<bool>, include_metadata: Option<bool>) -
 /// Converts a path in a backup to its stored form, which has no leading or trailing slash.
 fn path_in_backup(path: Option<&str>) -> Vec<u8> {
     path.unwrap_or_default().trim_matches('/').into()
-}
-
-/// A result with the `success` field that IPFS Kit clients check.
-#[derive(Serialize, ToSchema)]
-pub(crate) struct Checked<T> {
-    /// False if the result reports damage, or a policy or quota that was not restored.
-    success: bool,
-    #[serde(flatten)]
-    result: T,
 }
 
 /// The name of a backup operation.
@@ -157,34 +147,6 @@ impl KeepRules {
     }
 }
 
-impl BackupOperationKind {
-    /// Returns the lowest role that may run the operation.
-    fn role(self) -> Role {
-        match self {
-            Self::List | Self::Verify | Self::Drill => Role::Operator,
-            Self::Create
-            | Self::Restore
-            | Self::Prune
-            | Self::Hold
-            | Self::Release
-            | Self::Remove => Role::Admin,
-        }
-    }
-
-    /// Returns the description of the operation's job.
-    fn description(self) -> &'static str {
-        match self {
-            Self::Create => "create a backup",
-            Self::Restore => "restore a backup",
-            Self::List => "list backups",
-            Self::Verify => "verify backups",
-            Self::Drill => "run a restore drill",
-            Self::Prune => "prune backups",
-            Self::Hold | Self::Release | Self::Remove => "change a backup",
-        }
-    }
-}
-
 impl BackupOperation {
     /// Fails on the first field that is set although the operation does not use it.
     fn check_fields(&self) -> Result<(), Problem> {
@@ -212,33 +174,33 @@ impl BackupOperation {
     }
 
     /// Validates the fields and converts them to the request of the operation.
-    fn into_request(self) -> Result<Message, Problem> {
+    fn into_request(self) -> Result<Action, Problem> {
         self.check_fields()?;
         let Self { backend, at, .. } = self;
         let target = parse_target(self.backup_path, self.schedule, None)?;
         let path = path_in_backup(self.path.as_deref());
 
-        let message = match self.operation {
+        let action = match self.operation {
             BackupOperationKind::Create => {
                 let options = Options {
                     full: self.full == Some(true),
                     ..incremental_options(self.compress, self.include_metadata)
                 };
-                ExportBackup { target, path, backend, options }.into_message()
+                ExportBackup { target, path, backend, options }.into_action()
             }
             BackupOperationKind::Restore => {
                 let to = self.to.map(String::into_bytes);
-                ImportBackup { target, at, path, to, backend }.into_message()
+                ImportBackup { target, at, path, to, backend }.into_action()
             }
-            BackupOperationKind::List => ListBackups { target, backend }.into_message(),
+            BackupOperationKind::List => ListBackups { target, backend }.into_action(),
             BackupOperationKind::Verify => {
                 let fraction = sample_fraction(self.sample.as_deref())?;
-                VerifyBackups { target, fraction }.into_message()
+                VerifyBackups { target, fraction }.into_action()
             }
-            BackupOperationKind::Drill => DrillBackup { target, at }.into_message(),
+            BackupOperationKind::Drill => DrillBackup { target, at }.into_action(),
             BackupOperationKind::Prune => {
                 let rules = self.keep.unwrap_or_default().into_retention()?;
-                PruneBackups { target, rules, dry_run: self.dry_run == Some(true) }.into_message()
+                PruneBackups { target, rules, dry_run: self.dry_run == Some(true) }.into_action()
             }
             BackupOperationKind::Hold => return change_request(target, at, BackupChange::Held),
             BackupOperationKind::Release => {
@@ -248,7 +210,7 @@ impl BackupOperation {
                 return change_request(target, at, BackupChange::Removed);
             }
         };
-        Ok(message?)
+        Ok(action?)
     }
 }
 
@@ -257,21 +219,9 @@ fn change_request(
     target: TargetName,
     id: Option<String>,
     change: BackupChange,
-) -> Result<Message, Problem> {
+) -> Result<Action, Problem> {
     let id = id.ok_or_else(|| usage("name the backup's ID in `at`"))?;
-    Ok(ChangeBackup { target, id, change }.into_message()?)
-}
-
-/// Returns whether the result of any backup operation, and each backup in it, lists no problem.
-fn is_sound(result: &serde_json::Value) -> bool {
-    const PROBLEM_LISTS: [&str; 6] =
-        ["unreadable", "damaged", "damaged_parts", "failed", "affected", "lost_nodes"];
-
-    let lists_no_problem = |report: &serde_json::Value| {
-        PROBLEM_LISTS.iter().all(|list| report[*list]["count"].as_u64().unwrap_or(0) == 0)
-    };
-    let backups = result["backups"].as_array().map_or(&[][..], Vec::as_slice);
-    lists_no_problem(result) && backups.iter().all(lists_no_problem)
+    Ok(ChangeBackup { target, id, change }.into_action()?)
 }
 
 /// Run a backup operation: create, restore, list, verify, drill, prune, hold, release or remove.
@@ -281,10 +231,7 @@ pub(crate) async fn operate(
     change: ChangeRequest,
     JsonBody(operation): JsonBody<BackupOperation>,
 ) -> Result<Response, Problem> {
-    let kind = operation.operation;
-    let request = operation.into_request()?;
-    let respond = |result: serde_json::Value| Ok(Checked { success: is_sound(&result), result });
-    change.submit_with(&provider, kind.role(), kind.description(), request, respond).await
+    change.submit_with_success(&provider, operation.into_request()?).await
 }
 
 /// The backup of a backend.
@@ -316,8 +263,7 @@ pub(crate) async fn export(
         backend: Some(backend),
         options: incremental_options(body.compress, body.include_metadata),
     };
-    let respond = |result: Created| Ok(Checked { success: result.unreadable.count == 0, result });
-    change.submit_with(&provider, Role::Admin, "back up a backend", request, respond).await
+    change.submit_with_success(&provider, request).await
 }
 
 /// The backup to restore, and its destination.
@@ -351,11 +297,7 @@ pub(crate) async fn import(
         to: body.to.map(String::into_bytes),
         backend: Some(backend),
     };
-    let respond = |result: ImportedBackup| {
-        let success = result.damaged.count == 0 && result.unset_attributes == 0;
-        Ok(Checked { success, result })
-    };
-    change.submit_with(&provider, Role::Admin, "restore a backup", request, respond).await
+    change.submit_with_success(&provider, request).await
 }
 
 /// The target to list.
@@ -410,6 +352,5 @@ pub(crate) async fn verify(
 ) -> Result<Response, Problem> {
     let target = parse_target(body.backup_path, body.schedule, None)?;
     let request = VerifyBackups { target, fraction: sample_fraction(body.sample.as_deref())? };
-    let respond = |result: Verified| Ok(Checked { success: result.is_sound(), result });
-    change.submit_with(&provider, Role::Operator, "verify backups", request, respond).await
+    change.submit_with_success(&provider, request).await
 }

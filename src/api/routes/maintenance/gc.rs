@@ -5,11 +5,10 @@
 
 use axum::extract::State;
 use axum::response::Response;
-use cairnfs_volume::protocol::operations::gc::CollectGarbage;
-use serde::{Deserialize, Serialize};
+use cairnfs_volume::protocol::operations::gc::{CollectGarbage, GcReport};
+use serde::Deserialize;
 use utoipa::ToSchema;
 
-use crate::api::auth::Role;
 use crate::api::change::ChangeRequest;
 use crate::api::error::{Problem, usage};
 use crate::api::extract::JsonBody;
@@ -31,45 +30,8 @@ pub(crate) struct GcRequest {
     no_grace: bool,
 }
 
-/// The result of garbage collection.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct GcResult {
-    /// Whether the request only reported what it would delete.
-    dry_run: bool,
-    /// The grace period that applied, in seconds.
-    grace_s: u64,
-    /// One entry per location.
-    places: Vec<GcLocation>,
-    /// Present if a location could not be scanned, or if garbage is left for another request.
-    unfinished: Option<String>,
-}
-
-/// The result in one location: either `error` or the counters. A backend and the local store each
-/// have further counters, as in `cairn gc --json`.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-pub(crate) struct GcLocation {
-    /// Backend ID, or `local`.
-    backend: String,
-    /// The reason that the pass failed.
-    error: Option<String>,
-    /// Number of unreferenced blocks.
-    dead_blocks: Option<u64>,
-    /// Size of the unreferenced blocks, in bytes.
-    dead_bytes: Option<u64>,
-    /// Number of unreferenced blocks whose grace period has expired.
-    due_blocks: Option<u64>,
-    /// Size of the blocks whose grace period has expired, in bytes.
-    due_bytes: Option<u64>,
-    /// Number of blocks deleted.
-    deleted_blocks: Option<u64>,
-    /// Bytes deleted.
-    deleted_bytes: Option<u64>,
-    /// Whether there is more garbage than one pass can handle.
-    more: Option<bool>,
-}
-
 /// Report unreferenced data (operator), or delete it with `run` (admin).
-#[utoipa::path(post, path = "/api/gc", tag = "maintenance", request_body = GcRequest, responses((status = 200, body = GcResult), (status = 202, body = Job)))]
+#[utoipa::path(post, path = "/api/gc", tag = "maintenance", request_body = GcRequest, responses((status = 200, body = GcReport), (status = 202, body = Job)))]
 pub(crate) async fn collect(
     State(provider): ProviderState,
     change: ChangeRequest,
@@ -80,12 +42,6 @@ pub(crate) async fn collect(
     }
 
     let run = run == Some(true) || dry_run == Some(false);
-    if no_grace && !run {
-        return Err(usage("`no_grace` requires `\"run\": true`"));
-    }
-
-    let (role, description) =
-        if run { (Role::Admin, "collect garbage") } else { (Role::Operator, "find garbage") };
     let request = CollectGarbage { id: backend, run, no_grace, abandon_whole: false, auth: None };
-    change.submit(&provider, role, description, request).await
+    change.submit(&provider, request).await
 }

@@ -12,9 +12,8 @@ use cairnfs_volume::protocol::operations::quota::{
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 
-use crate::api::auth::Role;
 use crate::api::change::ChangeRequest;
-use crate::api::error::{Problem, usage};
+use crate::api::error::Problem;
 use crate::api::extract::{JsonBody, QueryParams, VolumePath};
 use crate::api::jobs::Job;
 use crate::api::quantity::{Quantity, within_int64};
@@ -59,13 +58,10 @@ pub(crate) async fn set(
     change: ChangeRequest,
     JsonBody(SetQuotaRequest { path, size, inodes }): JsonBody<SetQuotaRequest>,
 ) -> Result<Response, Problem> {
-    if size.is_none() && inodes.is_none() {
-        return Err(usage("no limit specified: send `size`, `inodes` or both"));
-    }
     let bytes = size.map(|size| size.bytes("size")).transpose()?;
     let inodes = inodes.map(|count| within_int64("inodes", count)).transpose()?;
     let request = SetQuota { path: path.into_bytes(), bytes, inodes };
-    change.submit(&provider, Role::Admin, "set a quota", request).await
+    change.submit(&provider, request).await
 }
 
 /// The directory whose quota is removed.
@@ -87,5 +83,5 @@ pub(crate) async fn remove(
     VolumePath(path): VolumePath,
 ) -> Result<Response, Problem> {
     let request = RemoveQuota { path: path.unwrap_or_default() };
-    change.submit(&provider, Role::Admin, "remove a quota", request).await
+    change.submit(&provider, request).await
 }

@@ -12,7 +12,6 @@ use cairnfs_volume::protocol::operations::restore_points::{
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 
-use crate::api::auth::Role;
 use crate::api::change::ChangeRequest;
 use crate::api::error::Problem;
 use crate::api::extract::{JsonBody, QueryParams, VolumePath};
@@ -95,5 +94,5 @@ pub(crate) async fn restore(
     let to = to.map(String::into_bytes);
     let request =
         RestorePath { path, at, to, delete, keep_newer, only_deleted, ..RestorePath::default() };
-    change.submit(&provider, Role::Admin, "restore an earlier version", request).await
+    change.submit(&provider, request).await
 }

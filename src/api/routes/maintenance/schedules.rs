@@ -9,7 +9,6 @@ use cairnfs_volume::protocol::operations::schedule::{
     Schedules, SetSchedule,
 };
 
-use crate::api::auth::Role;
 use crate::api::change::ChangeRequest;
 use crate::api::error::{Problem, usage};
 use crate::api::extract::{JsonBody, PathParam};
@@ -36,7 +35,7 @@ pub(crate) async fn set(
         return Err(usage("name: it differs from the one in the URL"));
     }
     let request = SetSchedule { schedule, replace: true };
-    change.submit(&provider, Role::Admin, "set a schedule", request).await
+    change.submit(&provider, request).await
 }
 
 /// Delete a schedule, but not its snapshots or backups (admin).
@@ -46,7 +45,7 @@ pub(crate) async fn remove(
     change: ChangeRequest,
     PathParam(name): PathParam,
 ) -> Result<Response, Problem> {
-    change.submit(&provider, Role::Admin, "delete a schedule", RemoveSchedule { name }).await
+    change.submit(&provider, RemoveSchedule { name }).await
 }
 
 /// Run a schedule now (operator).
@@ -56,5 +55,5 @@ pub(crate) async fn run(
     change: ChangeRequest,
     PathParam(name): PathParam,
 ) -> Result<Response, Problem> {
-    change.submit(&provider, Role::Operator, "run a schedule", RunSchedule { name }).await
+    change.submit(&provider, RunSchedule { name }).await
 }

@@ -10,7 +10,6 @@ use cairnfs_volume::protocol::operations::snapshot::{
 use serde::Deserialize;
 use utoipa::ToSchema;
 
-use crate::api::auth::Role;
 use crate::api::change::ChangeRequest;
 use crate::api::error::Problem;
 use crate::api::extract::{JsonBody, PathParam};
@@ -23,26 +22,14 @@ pub(crate) async fn list(State(provider): ProviderState) -> JsonResult<Snapshots
     provider.call(ListSnapshots {}).await.map(Json)
 }
 
-/// The snapshot to create.
-#[derive(Debug, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct CreateSnapshotRequest {
-    /// Name of the snapshot (default: the current time).
-    name: Option<String>,
-    /// Directory relative to the volume root (default: the root).
-    #[serde(default)]
-    path: String,
-}
-
 /// Create a read-only snapshot of a directory (admin).
-#[utoipa::path(post, path = "/api/snapshots", tag = "snapshots", request_body = CreateSnapshotRequest, responses((status = 200, body = Snapshot), (status = 202, body = Job)))]
+#[utoipa::path(post, path = "/api/snapshots", tag = "snapshots", request_body = CreateSnapshot, responses((status = 200, body = Snapshot), (status = 202, body = Job)))]
 pub(crate) async fn create(
     State(provider): ProviderState,
     change: ChangeRequest,
-    JsonBody(CreateSnapshotRequest { name, path }): JsonBody<CreateSnapshotRequest>,
+    JsonBody(request): JsonBody<CreateSnapshot>,
 ) -> Result<Response, Problem> {
-    let request = CreateSnapshot { name, path: path.into_bytes() };
-    change.submit(&provider, Role::Admin, "create a snapshot", request).await
+    change.submit(&provider, request).await
 }
 
 /// Get a snapshot, with the size of the data that only it retains.
@@ -61,7 +48,7 @@ pub(crate) async fn remove(
     change: ChangeRequest,
     PathParam(name): PathParam,
 ) -> Result<Response, Problem> {
-    change.submit(&provider, Role::Admin, "delete a snapshot", RemoveSnapshot { name }).await
+    change.submit(&provider, RemoveSnapshot { name }).await
 }
 
 /// The part of a snapshot to restore, and its destination.
@@ -84,5 +71,5 @@ pub(crate) async fn restore(
     JsonBody(RestoreSnapshotRequest { path, to }): JsonBody<RestoreSnapshotRequest>,
 ) -> Result<Response, Problem> {
     let request = RestoreSnapshot { name, path: path.into_bytes(), to: to.into_bytes() };
-    change.submit(&provider, Role::Admin, "restore from a snapshot", request).await
+    change.submit(&provider, request).await
 }

@@ -7,7 +7,6 @@ use cairnfs_volume::protocol::operations::gc::{ListTrash, RestoreTrash, Restored
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 
-use crate::api::auth::Role;
 use crate::api::change::ChangeRequest;
 use crate::api::error::Problem;
 use crate::api::extract::{JsonBody, PathParam, QueryParams};
@@ -52,5 +51,5 @@ pub(crate) async fn restore(
     JsonBody(RestoreTrashRequest { to }): JsonBody<RestoreTrashRequest>,
 ) -> Result<Response, Problem> {
     let request = RestoreTrash { cid, path: to.into_bytes() };
-    change.submit(&provider, Role::Admin, "restore from the trash", request).await
+    change.submit(&provider, request).await
 }

@@ -18,7 +18,7 @@ use cairnfs_volume::protocol::operations::schedule::ListSchedules;
 use maud::html;
 
 use super::unlock::target_query;
-use crate::api::dashboard::action::Action;
+use crate::api::auth::Role;
 use crate::api::dashboard::components::primary_button;
 use crate::api::dashboard::fields::Fields;
 use crate::api::dashboard::input::Input;
@@ -131,7 +131,7 @@ pub(super) async fn admit_folder(
 
 /// Serves `GET /backups/new?folder=`. It proposes the newest backup folder.
 pub(crate) async fn form_page(view: View, query: Fields) -> Page {
-    view.caller.need(Action::CreateBackup.role())?;
+    view.caller.need(Role::Admin)?;
     let newest_folder = view.call(ListSchedules {}).await?.folders.pop();
     let Some(folder) = query.non_empty("folder").or(newest_folder) else {
         return page(&view, &Fields::default()).await;
@@ -265,7 +265,7 @@ async fn parse_form(view: &View, fields: &mut Fields) -> Option<ExportBackup> {
 
 /// Handles `POST /backups/new`.
 pub(crate) async fn create(view: View, mut fields: Fields) -> FormResult {
-    view.caller.need(Action::CreateBackup.role())?;
+    view.caller.need(Role::Admin)?;
     let Some(mut request) = parse_form(&view, &mut fields).await else {
         return Ok(rejected(page(&view, &fields).await?));
     };
@@ -276,5 +276,5 @@ pub(crate) async fn create(view: View, mut fields: Fields) -> FormResult {
     {
         path.push_str("?encrypt=0");
     }
-    view.change(Action::CreateBackup, request, &back).await
+    view.change(request, &back).await
 }

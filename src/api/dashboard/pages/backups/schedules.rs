@@ -6,6 +6,7 @@
 //! [`change`], which selects the action by the `do` field.
 
 use cairnfs_archive::backup::schedule::{InvalidKey, ScheduleSpec, ScheduleTask};
+use cairnfs_base::types::input::path::parse_path;
 use cairnfs_volume::protocol::operations::backup::TargetName;
 use cairnfs_volume::protocol::operations::schedule::{
     ListSchedules, RemoveSchedule, RunResult, RunSchedule, ScheduleRun, ScheduleStatus, Schedules,
@@ -16,7 +17,6 @@ use maud::{Markup, html};
 use super::create::{Admit, AdmittedFolder, admit_folder, is_owner, parse_recipient};
 use super::unlock::{Target, folder_links, target_url};
 use crate::api::auth::Role;
-use crate::api::dashboard::action::Action;
 use crate::api::dashboard::components::{
     badge, button, bytes, capital, cell, confirm_or_cancel, detail, encryption_badge,
     format_duration, head, moment, number, primary_button, progress, sentence,
@@ -80,7 +80,7 @@ pub(crate) async fn backups(view: View, query: Fields) -> Page {
         return page(&view, &Fields::default(), &notice).await;
     };
 
-    view.caller.need(Action::RemoveSchedule.role())?;
+    view.caller.need(Role::Admin)?;
     let body = html! {
         h1 { "Delete the schedule " (name) "?" }
         p { "Its history is deleted. Its snapshots and backups stay, and no longer expire." }
@@ -166,7 +166,7 @@ fn schedule_table(view: &View, schedules: &[ScheduleStatus]) -> Markup {
             tbody {
                 @for status in schedules {
                     @let spec = &status.schedule;
-                    tr {
+                    tr id={ "schedule-" (spec.name) } {
                         th scope="row" { (spec.name) }
                         (cell("Task", html! {
                             (capital(&spec.summary()))
@@ -295,6 +295,15 @@ fn schedule_form(fields: &Fields) -> Markup {
     }
 }
 
+/// Expands a `~` at the start of a target.
+fn expand_target(target: &str) -> cairnfs_base::types::error::Result<String> {
+    if !target.starts_with('~') {
+        return Ok(target.to_owned());
+    }
+    let (path, settings) = ScheduleSpec::split_settings(target);
+    Ok(format!("{}{settings}", parse_path(path)?.display()))
+}
+
 /// Converts the form to a schedule, and marks the fields that do not parse.
 fn parse_form(fields: &mut Fields) -> ScheduleSpec {
     let [keep_last, keep_hourly, keep_daily, keep_weekly, keep_monthly, keep_yearly] = KEEP_COUNTS
@@ -308,7 +317,7 @@ fn parse_form(fields: &mut Fields) -> ScheduleSpec {
         every: fields.value("every").to_owned(),
         at: fields.non_empty("at"),
         path: fields.non_empty("path"),
-        target: fields.non_empty("target"),
+        target: fields.parse("target", expand_target),
         encrypt_to: match fields.non_empty("encrypt_to") {
             Some(_) => vec![parse_recipient(fields, "encrypt_to")],
             None => Vec::new(),
@@ -347,8 +356,8 @@ async fn admit_target(
 pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
     let name = fields.value("schedule").to_owned();
     match fields.value("do") {
-        "run" => view.change(Action::RunSchedule, RunSchedule { name }, "/backups").await,
-        "delete" => view.change(Action::RemoveSchedule, RemoveSchedule { name }, "/backups").await,
+        "run" => view.change(RunSchedule { name }, "/backups").await,
+        "delete" => view.change(RemoveSchedule { name }, "/backups").await,
         "open" => open_folder(&view, fields).await,
         "add" => add(&view, fields).await,
         _ => Err(fields.unknown()),
@@ -370,7 +379,7 @@ async fn open_folder(view: &View, mut fields: Fields) -> FormResult {
 
 /// Saves a new schedule, or shows the form again with its errors.
 async fn add(view: &View, mut fields: Fields) -> FormResult {
-    view.caller.need(Action::SetSchedule.role())?;
+    view.caller.need(Role::Admin)?;
     let schedule = parse_form(&mut fields);
     let mut admitted = None;
     if fields.is_valid() && is_owner(view) {
@@ -378,7 +387,7 @@ async fn add(view: &View, mut fields: Fields) -> FormResult {
     }
 
     if fields.is_valid() {
-        let job = view.run(Action::SetSchedule, SetSchedule { schedule, replace: false }).await?;
+        let job = view.run(SetSchedule { schedule, replace: false }).await?;
         let Some(problem) = &job.problem else {
             return Ok(View::redirect("/backups", &[job]));
         };

@@ -17,16 +17,15 @@ use cairnfs_volume::protocol::operations::past::SuggestDestination;
 use maud::{Markup, html};
 
 use super::unlock::{Target, folder_links, hidden_target_input, target_query, target_url};
-use crate::api::archive_body;
+use crate::api::archive_body::{self, download_name};
 use crate::api::auth::Role;
-use crate::api::dashboard::action::Action;
 use crate::api::dashboard::components::{
     badge, button, bytes, cell, detail, encryption_badge, head, moment, number, pager,
     primary_button,
 };
 use crate::api::dashboard::fields::Fields;
-use crate::api::dashboard::pages::files::{components, split_path};
-use crate::api::dashboard::pages::past::restore::{DESTINATION, redirect_after_restore};
+use crate::api::dashboard::pages::files::components;
+use crate::api::dashboard::pages::past::restore::{self, DESTINATION, redirect_after_restore};
 use crate::api::dashboard::response::{FormResult, Page, rejected};
 use crate::api::dashboard::view::View;
 use crate::api::error::ProblemCode;
@@ -75,10 +74,7 @@ pub(crate) async fn download(
     let path = path.unwrap_or_default();
     let at = query.non_empty("backup");
     let as_tar = query.value("format") == "tar";
-    let mut name = String::from_utf8_lossy(&split_path(&path).name).into_owned();
-    if as_tar {
-        name = format!("{}.tar", if name.is_empty() { "backup" } else { name.as_str() });
-    }
+    let name = download_name(&path) + if as_tar { ".tar" } else { "" };
 
     let request = move |fd| DownloadBackup { target: target.name, at, path, as_tar, fd };
     Ok(archive_body::download(&view.provider, &name, "application/octet-stream", request).await?)
@@ -119,7 +115,7 @@ async fn list_page(view: &View, resolved: &Target) -> Page {
         } @else if backups.is_empty() {
             p.empty { "No backups yet." }
         } @else {
-            table.files {
+            table #backups .files data-dated {
                 (head(&["Created", "Folder", "#Files", "#Size", "State", "#Actions"]))
                 tbody { @for backup in backups.iter().rev() { (row(view, target, backup)) } }
             }
@@ -266,10 +262,8 @@ fn entry_table(
                         (cell("Modified", moment(&entry.modified)))
                         @if can_restore {
                             (number("", html! {
-                                @if is_file {
-                                    a href={ (download_url) "&path=" (entry.href) }
-                                        aria-label={ "Download " (name) } { "Download" }
-                                }
+                                a href={ (download_url) "&path=" (entry.href) @if !is_file { "&format=tar" } }
+                                    aria-label={ "Download " (name) } { "Download" }
                                 a href={ (browse_url) (path_parameter("restore", &entry.href)) }
                                     aria-label={ "Restore " (name) } { "Restore…" }
                             }))
@@ -290,7 +284,7 @@ async fn restore_page(
     path: &[u8],
     submitted: Option<&Fields>,
 ) -> Page {
-    view.caller.need(Action::RestoreBackup.role())?;
+    view.caller.need(Role::Admin)?;
     let at = Some(id.to_owned());
     // No entries are needed, only the time of the backup and the folder that it was made from.
     let root_request =
@@ -298,7 +292,16 @@ async fn restore_page(
     let backup = view.call(root_request).await?;
 
     let original_path = [backup.source.as_bytes(), b"/", path].concat();
-    let display_path = printable_path(&components(&original_path).join(&b'/'));
+    let original_path = components(&original_path).join(&b'/');
+    // A backup of this volume is in its history, from which it is restored like any other version.
+    // The rest of this function is for any other backup, which can only be copied.
+    if submitted.is_none()
+        && let Ok(page) = restore::page(view, &original_path, Some(id.to_owned()), None).await
+    {
+        return Ok(page);
+    }
+
+    let display_path = printable_path(&original_path);
     let destination = view.call(SuggestDestination { path: original_path }).await?;
     let suggested = Fields::of([("to", destination.unused)]);
     let fields = submitted.unwrap_or(&suggested);
@@ -352,17 +355,13 @@ pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
                 backend: None,
                 options: Options::default(),
             };
-            view.change(Action::CreateBackup, request, &back).await
+            view.change(request, &back).await
         }
-        "verify" => {
-            view.change(Action::VerifyBackups, VerifyBackups { target, fraction: 1.0 }, &back).await
-        }
-        "drill" => {
-            view.change(Action::DrillBackup, DrillBackup { target, at: Some(id) }, &back).await
-        }
+        "verify" => view.change(VerifyBackups { target, fraction: 1.0 }, &back).await,
+        "drill" => view.change(DrillBackup { target, at: Some(id) }, &back).await,
         action @ ("hold" | "release") => {
             let change = if action == "hold" { BackupChange::Held } else { BackupChange::Released };
-            view.change(Action::HoldBackup, ChangeBackup { target, id, change }, &back).await
+            view.change(ChangeBackup { target, id, change }, &back).await
         }
         "restore" => restore(&view, &target, &id, fields).await,
         _ => Err(fields.unknown()),
@@ -379,7 +378,7 @@ async fn restore(view: &View, target: &TargetName, id: &str, mut fields: Fields)
         to: Some(fields.value("to").into()),
         backend: None,
     };
-    let job = view.run(Action::RestoreBackup, request).await?;
+    let job = view.run(request).await?;
     let Some(problem) = job.problem else {
         return Ok(redirect_after_restore(fields.value("to").as_bytes(), job));
     };

@@ -9,7 +9,7 @@ use cairnfs_base::types::{FileKind, path_in_url, printable_path};
 use cairnfs_volume::protocol::operations::past::{BrowsePast, Effect, PastEntry};
 use maud::{Markup, html};
 
-use super::entries::{entry_name, page_url, restore_link, size_cell, time_picker};
+use super::entries::{download_url, entry_name, page_url, restore_link, size_cell, time_picker};
 use crate::api::auth::Role;
 use crate::api::dashboard::components::{badge, cell, head, moment, number, pager};
 use crate::api::dashboard::fields::Fields;
@@ -43,7 +43,7 @@ pub(crate) async fn browse(view: View, VolumePath(path): VolumePath, query: Fiel
         .map(|next| format!("{first_page}&after={}", path_in_url(next.as_bytes())));
 
     let body = html! {
-        (heading(&path, at))
+        (heading(&path, at, listing.top_depth))
         (time_picker(&view, &path, at).await)
         @if let Some(shown_at) = &listing.shown_at {
             p.notice.warn {
@@ -55,12 +55,16 @@ pub(crate) async fn browse(view: View, VolumePath(path): VolumePath, query: Fiel
                 }
             }
             @if view.may(Role::Admin) {
-                p.actions { a.button href=(page_url("/restore", &path, at)) { "Restore this folder…" } }
+                p.actions {
+                    a.button href=(page_url("/restore", &path, at)) { "Restore this folder…" }
+                    a.button href=(download_url(&path, &listing.at.name, false)) { "Download as tar" }
+                    a.button href=(page_url("/versions", &path, None)) { "History" }
+                }
             }
             @if listing.entries.is_empty() {
                 p.empty { "The folder was empty." }
             } @else {
-                table.files.compact {
+                table #earlier .files.compact data-dated {
                     (head(&["Name", "#Size", "Modified", "#Actions"]))
                     tbody { @for entry in &listing.entries { (row(&view, entry, at, shown_at)) } }
                 }
@@ -73,16 +77,20 @@ pub(crate) async fn browse(view: View, VolumePath(path): VolumePath, query: Fiel
     Ok(view.page("Files", &body).into_response())
 }
 
-/// Renders the folder's name, below links to its ancestors in the same state `at`.
-fn heading(path: &[u8], at: Option<&str>) -> Markup {
+/// Renders the folder's name, below links to its ancestors in the same state `at`. That state has
+/// nothing above `top_depth`, so those links lead to the current files.
+fn heading(path: &[u8], at: Option<&str>, top_depth: usize) -> Markup {
     let parts = components(path);
+    let ancestor_url = |depth: usize| {
+        let ancestor = parts[..depth].join(&b'/');
+        if depth < top_depth { listing_url(&ancestor) } else { page_url("/past", &ancestor, at) }
+    };
     let Some((file_name, parents)) = parts.split_last() else { return html! { h1 { "Files" } } };
     html! {
         nav.way aria-label="Folders" {
-            a href=(page_url("/past", b"", at)) { "All files" }
+            a href=(ancestor_url(0)) { "All files" }
             @for (depth, parent) in parents.iter().enumerate() {
-                @let ancestor = parts[..=depth].join(&b'/');
-                " / " a href=(page_url("/past", &ancestor, at)) { (printable_path(parent)) }
+                " / " a href=(ancestor_url(depth + 1)) { (printable_path(parent)) }
             }
         }
         h1 { (printable_path(file_name)) }
@@ -113,6 +121,8 @@ fn row(view: &View, entry: &PastEntry, at: Option<&str>, shown_at: &[u8]) -> Mar
                 @if view.may(Role::Operator) && is_stored_file {
                     a href={ "/api/files/" (path_in_url(shown_at)) "/" (path_in_url(&file_name)) }
                         download=(label) aria-label={ "Download " (label) } { "Download" }
+                } @else if let Some(at) = at.filter(|_| view.may(Role::Admin) && entry.kind != FileKind::File) {
+                    a href=(download_url(&entry.path, at, false)) aria-label={ "Download " (label) } { "Download" }
                 }
                 (restore_link(view, entry, at))
             }))

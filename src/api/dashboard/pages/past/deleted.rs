@@ -44,11 +44,13 @@ pub(crate) async fn deleted(view: View, VolumePath(directory): VolumePath, query
                 button type="submit" { "Search" }
             }
         }
-        @if !listing.paths.is_empty() {
-            (deleted_table(&view, &listing.paths))
-        } @else if listing.is_recording {
-            p.empty {
-                "The restore points have no deleted file" @if is_search { " of that name" } "."
+        div #deleted data-live {
+            @if !listing.paths.is_empty() {
+                (deleted_table(&view, &listing.paths))
+            } @else if listing.is_recording {
+                p.empty {
+                    "The restore points have no deleted file" @if is_search { " of that name" } "."
+                }
             }
         }
         @if listing.has_more && limit < MAX_LIMIT {

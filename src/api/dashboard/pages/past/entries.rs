@@ -26,9 +26,14 @@ const DELETED_IN_FOLDER: u16 = 10;
 
 /// Returns the URL of `page` for `path`. `at` selects a restore point or a snapshot; without it,
 /// the page shows the last one that has the path.
-pub(super) fn page_url(page: &str, path: &[u8], at: Option<&str>) -> String {
+pub(crate) fn page_url(page: &str, path: &[u8], at: Option<&str>) -> String {
     let at = at.map(|at| format!("&at={}", path_in_url(at.as_bytes())));
     format!("{page}?path={}{}", path_in_url(path), at.unwrap_or_default())
+}
+
+/// Returns the URL that downloads a version: a file as it is, and anything else as a tar archive.
+pub(super) fn download_url(path: &[u8], at: &str, is_file: bool) -> String {
+    page_url("/versions/download", path, Some(at)) + if is_file { "" } else { "&format=tar" }
 }
 
 /// Renders a notice in place of a section that failed to load, so that the current files can still
@@ -103,13 +108,12 @@ pub(super) fn size_cell(entry: &PastEntry) -> Markup {
     number("Size", html! { @if entry.kind == FileKind::File { (bytes(entry.size)) } })
 }
 
-/// Renders the link to the preview of a restore, if that is allowed and could change something.
+/// Renders the link to the preview of a restore, if that is allowed and possible.
 pub(super) fn restore_link(view: &View, entry: &PastEntry, at: Option<&str>) -> Markup {
-    let may_have_changed = entry.effect.is_some() || entry.kind == FileKind::Directory;
     html! {
         @if entry.effect == Some(Effect::Lost) {
             (badge("bad", "no longer stored"))
-        } @else if view.may(Role::Admin) && may_have_changed {
+        } @else if view.may(Role::Admin) {
             a href=(page_url("/restore", &entry.path, at))
                 aria-label={ "Restore /" (printable_path(&entry.path)) } { "Restore…" }
         }
@@ -128,7 +132,10 @@ pub(super) fn deleted_table(view: &View, paths: &[DeletedPath]) -> Markup {
                         th scope="row" { (entry_name(entry, &label, None)) }
                         (size_cell(entry))
                         (cell("Last seen", ago(last_seen)))
-                        (number("", restore_link(view, entry, None)))
+                        (number("", html! {
+                            a href=(page_url("/versions", &entry.path, None)) aria-label={ "History of " (label) } { "History" }
+                            (restore_link(view, entry, None))
+                        }))
                     }
                 }
             }

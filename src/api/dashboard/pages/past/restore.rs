@@ -11,7 +11,7 @@ use cairnfs_volume::protocol::operations::past::{
 use cairnfs_volume::protocol::operations::restore_points::RestorePath;
 use maud::{Markup, html};
 
-use crate::api::dashboard::action::Action;
+use crate::api::auth::Role;
 use crate::api::dashboard::components::{ago, button, bytes, counted, moment, primary_button};
 use crate::api::dashboard::fields::Fields;
 use crate::api::dashboard::input::Input;
@@ -74,14 +74,15 @@ fn effect_notice(effect: Effect, paths: &AffectedPaths) -> Markup {
 }
 
 /// Renders the preview. `submitted` holds a destination that was rejected.
-pub(super) async fn page(
+pub(crate) async fn page(
     view: &View,
     path: &[u8],
     at: Option<String>,
     submitted: Option<&Fields>,
 ) -> Page {
-    view.caller.need(Action::RestoreVersion.role())?;
-    let preview = view.call(PreviewRestore { path: path.to_vec(), at }).await?;
+    view.caller.need(Role::Admin)?;
+    let preview =
+        view.call(PreviewRestore { path: path.to_vec(), at, keys: view.backup_keys() }).await?;
     let destination = view.call(SuggestDestination { path: path.to_vec() }).await?;
     let cancel_url = if destination.is_taken {
         listing_url(&split_path(path).directory)
@@ -106,7 +107,7 @@ pub(super) async fn page(
             "This goes back to " strong { (moment(&preview.from.time)) } ", "
             (ago(&preview.from.time)) " (as of " (preview.from.name) ")."
         }
-        @for (effect, paths) in &preview.effects { (effect_notice(*effect, paths)) }
+        div #effects data-dated { @for (effect, paths) in &preview.effects { (effect_notice(*effect, paths)) } }
         @if preview.is_partial {
             p.notice.warn {
                 "The folder is too large to compare here, so more may change. "
@@ -115,7 +116,7 @@ pub(super) async fn page(
         } @else if preview.effects.is_empty() {
             p.notice { "Nothing has changed since then." }
         }
-        form method="post" action="/versions" {
+        form method="post" action="/restore" {
             (source_inputs)
             @if has_effect(Effect::Newer) || has_effect(Effect::Blocked) {
                 label.choice {
@@ -145,7 +146,7 @@ fn copy_form(source_inputs: &Markup, submitted: Option<&Fields>, suggested: &Fie
     html! {
         details open[submitted.is_some()] {
             summary { "Restore a copy elsewhere" }
-            form.stack method="post" action="/versions" {
+            form.stack method="post" action="/restore" {
                 (source_inputs)
                 (DESTINATION.text(submitted.unwrap_or(suggested)))
                 p.actions { (button("copy", "Restore a copy")) }
@@ -154,7 +155,7 @@ fn copy_form(source_inputs: &Markup, submitted: Option<&Fields>, suggested: &Fie
     }
 }
 
-/// Handles `POST /versions`.
+/// Handles `POST /restore`.
 pub(crate) async fn restore(view: View, mut fields: Fields) -> FormResult {
     // Without a destination, the path is restored in place.
     let to = match fields.value("do") {
@@ -175,9 +176,10 @@ pub(crate) async fn restore(view: View, mut fields: Fields) -> FormResult {
         to: to.clone(),
         delete,
         keep_newer,
+        keys: view.backup_keys(),
         ..RestorePath::default()
     };
-    let job = view.run(Action::RestoreVersion, request).await?;
+    let job = view.run(request).await?;
     if to.is_some()
         && let Some(problem) = &job.problem
     {

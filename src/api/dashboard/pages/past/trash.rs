@@ -1,27 +1,26 @@
 //! The trash: the content of deleted and overwritten files that has not been collected yet.
 //!
-//! An entry is identified by the CID of its content, and may record the last path of its file. It
-//! can be restored to that path if the path is complete and unused, and always as a copy.
+//! An entry is identified by the CID of its content, and may record the last path of its file. If
+//! the history of that path has the content, it is restored like any other version. Otherwise it
+//! can only become a new file.
 
 use std::cmp::Reverse;
 
 use cairnfs_base::types::path_in_url;
-use cairnfs_volume::protocol::operations::gc::{
-    ListTrash, RestoreTrash, RestoreTrashPath, TrashEntry,
-};
+use cairnfs_volume::protocol::operations::gc::{ListTrash, RestoreTrash, TrashEntry};
 use cairnfs_volume::protocol::operations::past::SuggestDestination;
+use cairnfs_volume::protocol::operations::restore_points::{ListVersions, StateSource};
 use maud::{Markup, html};
 
-use super::restore::{DESTINATION, redirect_after_restore};
+use super::restore::{self, DESTINATION, redirect_after_restore};
 use crate::api::auth::Role;
-use crate::api::dashboard::action::Action;
 use crate::api::dashboard::components::{
-    button, bytes, cell, cid, head, number, pager, primary_button, unix_moment,
+    bytes, cell, cid, head, number, pager, primary_button, unix_moment,
 };
 use crate::api::dashboard::fields::Fields;
 use crate::api::dashboard::response::{FormResult, Page, rejected};
 use crate::api::dashboard::view::View;
-use crate::api::error::Problem;
+use crate::api::error::{Problem, ProblemCode};
 
 const PAGE_SIZE: usize = 200;
 /// Maximum number of requests for one page. Each examines a bounded number of pins.
@@ -31,7 +30,11 @@ const MAX_REQUESTS_PER_PAGE: usize = 10;
 /// restores that content.
 pub(crate) async fn trash(view: View, query: Fields) -> Page {
     if query.non_empty("cid").is_some() {
-        return restore_page(&view, &query).await;
+        view.caller.need(Role::Admin)?;
+        return match find_version(&view, &query).await? {
+            Some((path, at)) => restore::page(&view, path.as_bytes(), Some(at), None).await,
+            None => copy_page(&view, &query).await,
+        };
     }
 
     let body = html! {
@@ -55,7 +58,7 @@ pub(super) async fn section(
     let first_page_link = after.as_ref().map(|_| first_page.as_str());
     let Matches { entries, next_cursor } = search(view, after, name).await?;
     let next = next_cursor.map(|after| format!("{first_page}&after={after}"));
-    Ok(html! {
+    let table = html! {
         @if entries.is_empty() {
             p.empty {
                 @if next.is_some() {
@@ -70,6 +73,9 @@ pub(super) async fn section(
                 tbody { @for entry in &entries { (row(view, entry)) } }
             }
         }
+    };
+    Ok(html! {
+        div #trash data-live { (table) }
         (pager(first_page_link, next.as_deref()))
     })
 }
@@ -106,7 +112,7 @@ async fn search(view: &View, mut cursor: Option<String>, name: &str) -> Result<M
 fn row(view: &View, entry: &TrashEntry) -> Markup {
     let last_path = entry.path.as_deref().unwrap_or(&entry.cid);
     html! {
-        tr {
+        tr id={ "trash-" (entry.cid) } {
             th scope="row" {
                 @if entry.path.is_some() { (last_path) } @else { "Unknown " (cid(last_path)) }
             }
@@ -122,39 +128,47 @@ fn row(view: &View, entry: &TrashEntry) -> Markup {
     }
 }
 
-/// Renders the forms that restore the content `cid`, whose last known path is in the field `was`.
-async fn restore_page(view: &View, fields: &Fields) -> Page {
-    view.caller.need(Action::RestoreTrash.role())?;
+/// Returns the last known path in the field `was`, unless it is partial or escaped, and so does not
+/// identify a file.
+fn exact_path(fields: &Fields) -> Option<&str> {
+    let path = fields.raw("was")?;
+    (path.starts_with('/') && !path.contains(['\\', char::REPLACEMENT_CHARACTER])).then_some(path)
+}
+
+/// Returns the last known path of the content `cid`, and the name of its version there.
+async fn find_version<'f>(
+    view: &View,
+    fields: &'f Fields,
+) -> Result<Option<(&'f str, String)>, Problem> {
+    let Some(path) = exact_path(fields) else { return Ok(None) };
+    let request = ListVersions { path: path.into(), stays_local: true, ..ListVersions::default() };
+    let versions = match view.call(request).await {
+        Err(problem) if problem.code == ProblemCode::NotFound => return Ok(None),
+        listing => listing?.versions,
+    };
+
+    let chosen = versions.into_iter().rfind(|version| {
+        let is_earlier = !matches!(version.at.source, StateSource::Current | StateSource::Backup);
+        is_earlier && version.restorable && version.cid.as_deref() == fields.raw("cid")
+    });
+    Ok(chosen.map(|version| (path, version.at.name)))
+}
+
+/// Renders the form that restores the content `cid` as a new file.
+async fn copy_page(view: &View, fields: &Fields) -> Page {
     let last_path = fields.raw("was").unwrap_or_default();
-    // A partial or escaped path does not identify the file.
-    let is_exact =
-        last_path.starts_with('/') && !last_path.contains(['\\', char::REPLACEMENT_CHARACTER]);
-    let path = if is_exact { last_path } else { fields.value("cid") };
+    let path = exact_path(fields).unwrap_or(fields.value("cid"));
     let destination = view.call(SuggestDestination { path: path.into() }).await?;
     let suggested = Fields::of([("to", destination.unused)]);
-    let source_inputs = html! {
-        input type="hidden" name="cid" value=(fields.value("cid"));
-        input type="hidden" name="was" value=(last_path);
-    };
 
     let body = html! {
         h1 { "Restore " (last_path) "?" }
-        @if is_exact && !destination.is_taken {
-            form method="post" action="/trash" {
-                (source_inputs)
-                p {
-                    "Its last version returns to that path, with its owner and permissions. "
-                    "Nothing is overwritten."
-                }
-                p.actions { (primary_button("restore", "Restore")) }
-            }
-            h2 { "Restore a copy" }
-        }
         form.stack method="post" action="/trash" {
-            (source_inputs)
+            input type="hidden" name="cid" value=(fields.value("cid"));
+            input type="hidden" name="was" value=(last_path);
             p { "The chosen version becomes a new file, which only the volume's owner can read." }
             (DESTINATION.text(if fields.is_valid() { &suggested } else { fields }))
-            p.actions { (button("copy", "Restore a copy")) a.button href="/trash" { "Cancel" } }
+            p.actions { (primary_button("copy", "Restore")) a.button href="/trash" { "Cancel" } }
         }
     };
     Ok(view.page("Trash", &body))
@@ -162,22 +176,11 @@ async fn restore_page(view: &View, fields: &Fields) -> Page {
 
 /// Handles `POST /trash`.
 pub(crate) async fn restore(view: View, mut fields: Fields) -> FormResult {
-    match (fields.value("do"), fields.raw("was")) {
-        ("restore", Some(last_path)) => {
-            let request = RestoreTrashPath { path: last_path.into(), to: None };
-            let job = view.run(Action::RestoreTrashPath, request).await?;
-            Ok(redirect_after_restore(last_path.as_bytes(), job))
-        }
-        ("copy", _) => {
-            let request =
-                RestoreTrash { cid: fields.value("cid").into(), path: fields.value("to").into() };
-            let job = view.run(Action::RestoreTrash, request).await?;
-            let Some(problem) = &job.problem else {
-                return Ok(redirect_after_restore(fields.value("to").as_bytes(), job));
-            };
-            fields.reject("to", format!("cannot restore it: {problem}"));
-            Ok(rejected(restore_page(&view, &fields).await?))
-        }
-        _ => Err(fields.unknown()),
-    }
+    let request = RestoreTrash { cid: fields.value("cid").into(), path: fields.value("to").into() };
+    let job = view.run(request).await?;
+    let Some(problem) = &job.problem else {
+        return Ok(redirect_after_restore(fields.value("to").as_bytes(), job));
+    };
+    fields.reject("to", format!("cannot restore it: {problem}"));
+    Ok(rejected(copy_page(&view, &fields).await?))
 }

@@ -18,7 +18,6 @@ use serde::Deserialize;
 use url::form_urlencoded::Serializer;
 
 use crate::api::auth::Role;
-use crate::api::dashboard::action::Action;
 use crate::api::dashboard::components::{button, primary_button};
 use crate::api::dashboard::fields::Fields;
 use crate::api::dashboard::input::Input;
@@ -26,6 +25,7 @@ use crate::api::dashboard::outcome;
 use crate::api::dashboard::response::{FormResult, Page, rejected};
 use crate::api::dashboard::view::View;
 use crate::api::error::{Problem, ProblemCode};
+use crate::api::jobs::JobState;
 
 /// The keys of the settings common to all kinds that the form offers.
 const COMMON_KEYS: [&str; 6] = ["id", "domain", "tier", "capacity", "bandwidth", "price_gb_month"];
@@ -282,7 +282,7 @@ fn page(view: &View, form: &KindForm, fields: &Fields, outcome: &Markup) -> Mark
                 @for setting in form.advanced_settings() { (setting_input(kind, setting, fields)) }
             }
             p.actions { (button("test", "Test")) (primary_button("add", "Add backend")) }
-            p.quiet { "The test writes 1 MiB, reads it back and deletes it." }
+            p.quiet { "The test writes 1 MiB, reads it back, and leaves nothing behind." }
         }
     };
     view.page("Backends", &body)
@@ -296,11 +296,12 @@ pub(crate) async fn add(view: View, mut fields: Fields) -> FormResult {
         return Ok(rejected(page(&view, &form, &fields, &html! {})));
     };
     let job = match fields.value("do") {
-        "test" => view.run(Action::TestBackend, TestBackend { url, make: true }).await?,
-        "add" => view.run(Action::AddBackend, AddBackend { url }).await?,
+        "test" => view.run(TestBackend { url, make: true }).await?,
+        "add" => view.run(AddBackend { url }).await?,
         _ => return Err(fields.unknown()),
     };
-    if job.problem.is_none() && fields.value("do") == "add" {
+    // A job that is still waiting for the server may yet fail, so the form stays.
+    if job.state == JobState::Done && fields.value("do") == "add" {
         return Ok(View::redirect("/backends", &[job]));
     }
 

@@ -15,13 +15,13 @@ use cairnfs_volume::protocol::operations::backend::membership::{
 };
 use cairnfs_volume::protocol::operations::backend::migration::DrainBackend;
 use cairnfs_volume::protocol::operations::queue::{PauseQueue, ResumeQueue};
-use cairnfs_volume::protocol::operations::status::report::ListBackends;
+use cairnfs_volume::protocol::operations::status::report::{GetStatus, ListBackends};
 use cairnfs_volume::protocol::operations::status::volume::{BackendDetails, Location};
-use cairnfs_volume::protocol::request::IntoMessage;
 use maud::{Markup, html};
 
+use super::moves::drain_notice;
+use crate::api::action::IntoAction;
 use crate::api::auth::Role;
-use crate::api::dashboard::action::Action;
 use crate::api::dashboard::components::{
     backend_style, button, bytes, confirm_or_cancel, counted, explained_fact, fact, failure_domain,
     price, privacy_badges, read_time, sentence, used_space,
@@ -49,8 +49,11 @@ pub(crate) async fn backend(view: View, PathParam(id): PathParam) -> Page {
 
 /// Renders the page. `settings` fills the settings form, and `notice` reports a failed change.
 async fn page(view: &View, backend: &Location, settings: &Fields, notice: &Markup) -> Page {
-    let locations = view.call(ListBackends {}).await?;
+    let status = view.call(GetStatus {}).await?;
+    let locations = &status.backends;
     let id = &backend.id;
+    // The actions below have the button.
+    let can_stop_here = false;
 
     let body = html! {
         (notice)
@@ -58,28 +61,24 @@ async fn page(view: &View, backend: &Location, settings: &Fields, notice: &Marku
         h1 { (id) }
         div #state data-live {
             p {
-                (backend_style(backend)) (privacy_badges(&locations, id)) " "
+                (backend_style(backend)) (privacy_badges(locations, id)) " "
                 code.whole { (readable_url(&backend.url)) }
             }
             @if !backend.last_error.is_empty() {
                 p.notice.bad.lines { (sentence(&backend.last_error)) }
             }
-            @if backend.is(|details| details.draining) {
-                p.notice.warn {
-                    (counted(backend.copies, "pin is", "pins are"))
-                    " still on this backend. Copies move automatically; "
-                    "you can remove the backend once it is empty."
-                }
-            }
-            (facts(backend, &locations))
+            @if backend.is(|details| details.draining) { (drain_notice(backend, &status, can_stop_here)) }
+            (facts(backend, locations))
         }
         p { a href={ "/pins?backend=" (id) } { "Pins on this backend" } " · "
             a href={ "/events?backend=" (id) } { "Events for this backend" } }
         @if id == "local" {
             p.quiet { "This is the volume's local store, on this machine's disk." }
         } @else if view.may(Role::Operator) {
-            (actions(view, backend))
-            @if view.may(Role::Admin) { (backend_form::form(id, settings)) }
+            div #controls data-live {
+                (actions(view, backend))
+                @if view.may(Role::Admin) { (backend_form::form(id, settings)) }
+            }
         }
     };
     Ok(view.page("Backends", &body))
@@ -142,6 +141,7 @@ fn actions(view: &View, backend: &Location) -> Markup {
                 } @else {
                     (button("read_only", "Make read-only"))
                 }
+                a.button href={ "/move?from=" (backend.id) } { "Move copies…" }
                 @if backend.is(|details| details.draining) {
                     (button("stop_drain", "Stop draining"))
                 } @else {
@@ -168,7 +168,7 @@ pub(crate) async fn removal(view: View, PathParam(id): PathParam) -> Page {
             " a copy on this backend. "
             "Its data is not deleted, but no longer counts toward any policy."
         }
-        (reports::loss(&loss))
+        div #loss data-dated { (reports::loss(&loss)) }
         form.stack method="post" action={ "/backends/" (id) } {
             label {
                 input type="checkbox" name="force" value="1";
@@ -188,42 +188,33 @@ pub(crate) async fn removal(view: View, PathParam(id): PathParam) -> Page {
 pub(crate) async fn change(view: View, PathParam(id): PathParam, fields: Fields) -> FormResult {
     let backend = find_backend(&view, &id).await?;
     let back = format!("/backends/{id}");
-    let (action, request) = match fields.value("do") {
-        "test" => {
-            (Action::TestBackend, TestBackend { url: backend.url, make: false }.into_message())
-        }
-        "recover" => (Action::RecoverBackend, RecoverBackend { id, wait: false }.into_message()),
-        "pause" => (Action::Pause, PauseQueue { backend: Some(id) }.into_message()),
-        "resume" => (Action::Resume, ResumeQueue { backend: Some(id) }.into_message()),
-        "read_only" => (Action::SetReadOnly, SetReadOnly { id, off: false }.into_message()),
-        "writable" => (Action::SetReadOnly, SetReadOnly { id, off: true }.into_message()),
-        "eject" => {
-            (Action::EjectBackend, EjectBackend { id, force: false, undo: false }.into_message())
-        }
-        "undo_eject" => {
-            (Action::EjectBackend, EjectBackend { id, force: false, undo: true }.into_message())
-        }
-        "stop_drain" => {
-            (Action::Drain, DrainBackend { id, stop: true, wait: false }.into_message())
-        }
+    let action = match fields.value("do") {
+        "test" => TestBackend { url: backend.url, make: false }.into_action(),
+        "recover" => RecoverBackend { id, wait: false }.into_action(),
+        "pause" => PauseQueue { backend: Some(id) }.into_action(),
+        "resume" => ResumeQueue { backend: Some(id) }.into_action(),
+        "read_only" => SetReadOnly { id, off: false }.into_action(),
+        "writable" => SetReadOnly { id, off: true }.into_action(),
+        "eject" => EjectBackend { id, force: false, undo: false }.into_action(),
+        "undo_eject" => EjectBackend { id, force: false, undo: true }.into_action(),
+        "stop_drain" => DrainBackend { id, stop: true, wait: false }.into_action(),
         "set" => return save_settings(&view, &backend, fields).await,
         "remove" => {
             let request = RemoveBackend { id, force: fields.value("force") == "1" };
-            return view.change(Action::RemoveBackend, request, "/backends").await;
+            return view.change(request, "/backends").await;
         }
         _ => return Err(fields.unknown()),
     };
-    view.change(action, request?, &back).await
+    view.change(action?, &back).await
 }
 
 /// Saves the settings form, or shows it again with its errors.
 async fn save_settings(view: &View, backend: &Location, mut fields: Fields) -> FormResult {
-    view.caller.need(Action::SetBackend.role())?;
+    view.caller.need(Role::Admin)?;
     let values = backend_form::parse_form(&backend.url, &mut fields);
     let mut notice = html! {};
     if fields.is_valid() {
-        let job =
-            view.run(Action::SetBackend, SetBackend { id: backend.id.clone(), values }).await?;
+        let job = view.run(SetBackend { id: backend.id.clone(), values }).await?;
         if job.problem.is_none() {
             return Ok(View::redirect(&format!("/backends/{}", backend.id), &[job]));
         }

@@ -9,7 +9,7 @@ use cairnfs_volume::protocol::operations::backend::migration::{
 };
 use maud::{Markup, html};
 
-use crate::api::dashboard::action::Action;
+use crate::api::auth::Role;
 use crate::api::dashboard::components::{
     bytes, confirm_or_cancel, counted, file_link, head, number, sentence,
 };
@@ -24,7 +24,7 @@ pub(crate) async fn preview_page(view: View, PathParam(id): PathParam) -> Page {
 
 /// Renders what draining `ids` would move, and asks for confirmation.
 pub(super) async fn confirm(view: &View, ids: &[String]) -> Page {
-    view.caller.need(Action::Drain.role())?;
+    view.caller.need(Role::Admin)?;
     let mut previews = Vec::new();
     for id in ids {
         previews.push(view.call(PreviewDrain { id: id.clone() }).await?);
@@ -109,7 +109,7 @@ fn preview_section(preview: &DrainPreview) -> Markup {
 pub(super) async fn start(view: &View, ids: Vec<String>) -> FormResult {
     let mut jobs = Vec::new();
     for id in ids {
-        jobs.push(view.run(Action::Drain, DrainBackend { id, stop: false, wait: false }).await?);
+        jobs.push(view.run(DrainBackend { id, stop: false, wait: false }).await?);
     }
     Ok(View::redirect("/backends", &jobs))
 }
