@@ -4,7 +4,7 @@
 //! file permissions instead. A response contains only the names and CIDs (content identifiers) that
 //! the user could find in the mount. A request that [`execute`] does not list is refused.
 
-use cairnfs_base::types::error::{Error, ErrorCode, Result, failed};
+use cairnfs_base::types::error::{Error, ErrorCode, Result};
 use cairnfs_base::types::{FileKind, Ino};
 use cairnfs_metadata::Principal;
 use cairnfs_volume::Volume;
@@ -79,9 +79,9 @@ fn list_visible_files(
 ) -> Result<Value> {
     let (names, display_path) = split_path(&request.path)?;
     let top = find_as(volume, caller, Ino::ROOT, &names, Principal::SEARCH, &display_path)?;
-    let record = volume.namespace.inode(top).map_err(failed)?;
+    let record = volume.namespace.inode(top)?;
     if record.kind == FileKind::Directory
-        && !caller.may(&volume.namespace.tree, top, &record, LIST_ACCESS).map_err(failed)?
+        && !caller.may(&volume.namespace.tree, top, &record, LIST_ACCESS)?
     {
         return Err(denied(&display_path));
     }
@@ -98,7 +98,7 @@ fn list_visible_files(
 fn check_readable(volume: &Volume, caller: &Principal, path: &[u8]) -> Result<()> {
     let (names, display_path) = split_path(path)?;
     let ino = find_as(volume, caller, Ino::ROOT, &names, Principal::SEARCH, &display_path)?;
-    if caller.may_read_all(&volume.namespace.tree, ino).map_err(failed)? {
+    if caller.may_read_all(&volume.namespace.tree, ino)? {
         return Ok(());
     }
     Err(denied(&display_path))
@@ -125,7 +125,7 @@ fn filter_entry(
         }
         ino => ino?,
     };
-    if entry.pin.is_some() && !caller.may_read_all(&volume.namespace.tree, ino).map_err(failed)? {
+    if entry.pin.is_some() && !caller.may_read_all(&volume.namespace.tree, ino)? {
         entry.pin = None;
     }
     Ok(Some(entry))

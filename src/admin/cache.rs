@@ -58,7 +58,7 @@ struct Batcher<'b> {
 impl Batcher<'_> {
     /// Adds a content, unless it has no record or needs no stored blocks.
     fn add(&mut self, root: &Cid) -> Result<()> {
-        let record = self.volume.namespace.content(root).map_err(failed)?;
+        let record = self.volume.namespace.content(root)?;
         let Some(record) = record else { return Ok(()) };
         if is_self_contained(root) {
             return Ok(());
@@ -106,7 +106,7 @@ fn for_each_batch(
         outcome = batcher.add(root);
         if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     });
-    walk_result.map_err(failed)?;
+    walk_result?;
     outcome?;
 
     batcher.flush()?;
@@ -135,7 +135,7 @@ fn is_at_or_below(volume: &Volume, ino: Ino, top: Ino) -> Result<bool> {
         if ancestor == top || ancestor == Ino::ROOT {
             break;
         }
-        ancestor = volume.namespace.inode(ancestor).map_err(failed)?.parent;
+        ancestor = volume.namespace.inode(ancestor)?.parent;
     }
     Ok(ancestor == top)
 }
@@ -155,7 +155,7 @@ impl Target {
 }
 
 fn path_of(volume: &Volume, ino: Ino) -> Result<String> {
-    Ok(printable_path(&volume.namespace.path_of(ino).map_err(failed)?.unwrap_or_default()))
+    Ok(printable_path(&volume.namespace.path_of(ino)?.unwrap_or_default()))
 }
 
 /// The paths that the cache keeps for offline use, grouped by their relation to one inode.
@@ -172,7 +172,7 @@ struct KeptRelations {
 impl KeptRelations {
     fn load(volume: &Volume, ino: Ino) -> Result<Self> {
         let mut relations = Self::default();
-        let KeptPaths(kept_inodes) = KeptPaths::load(&volume.namespace).map_err(failed)?;
+        let KeptPaths(kept_inodes) = KeptPaths::load(&volume.namespace)?;
         for kept_ino in kept_inodes {
             if is_at_or_below(volume, kept_ino, ino)? {
                 relations.has_kept_subtree = true;
@@ -190,7 +190,7 @@ impl KeptRelations {
 
 /// Fails unless `bytes` fit in the cache beside the kept files.
 fn require_capacity(volume: &Volume, path: &str, bytes: u64, kept: &KeptRelations) -> Result<()> {
-    let Some(capacity) = volume.store.retained_capacity().map_err(failed)? else { return Ok(()) };
+    let Some(capacity) = volume.store.retained_capacity()? else { return Ok(()) };
     let mut kept_bytes = 0;
     for ino in &kept.others {
         kept_bytes += measure(volume, *ino)?.bytes;
@@ -283,7 +283,7 @@ fn keep_offline(volume: &Volume, target: &Target, mut kept: KeptRelations) -> Re
 
     if kept.ancestor.is_none() {
         kept.others.insert(target.ino);
-        KeptPaths(kept.others).store(&volume.namespace).map_err(failed)?;
+        KeptPaths(kept.others).store(&volume.namespace)?;
     }
     Ok(())
 }
@@ -306,7 +306,7 @@ impl Operation for WarmCache {
         let interruption = Interruption::of_client(volume, client);
         let FileTotals { files, bytes } =
             download_all(volume, &target, total, &interruption, progress)?;
-        volume.namespace.engine().persist().map_err(failed)?;
+        volume.namespace.engine().persist()?;
         Ok(CachedPath { path: target.path, files, bytes })
     }
 }
@@ -322,7 +322,7 @@ impl Operation for DropFromCache {
         }
 
         if kept.has_kept_subtree {
-            KeptPaths(kept.others).store(&volume.namespace).map_err(failed)?;
+            KeptPaths(kept.others).store(&volume.namespace)?;
         }
 
         let total = measure(volume, ino)?;
@@ -331,10 +331,9 @@ impl Operation for DropFromCache {
         for_each_batch(volume, ino, EVICTION_BATCH, &mut |roots, done| {
             interruption.check("the eviction")?;
             let distinct: HashSet<Cid> = roots.iter().copied().collect();
-            dropped.evicted_bytes += volume.evictor.evict(&distinct).map_err(failed)?;
+            dropped.evicted_bytes += volume.evictor.evict(&distinct)?;
             for root in roots {
-                dropped.remaining_files +=
-                    u64::from(volume.evictor.has_data(root).map_err(failed)?);
+                dropped.remaining_files += u64::from(volume.evictor.has_data(root)?);
             }
             report_bytes(progress, "bytes checked", done, total);
             Ok(())
@@ -347,14 +346,13 @@ impl Operation for DropFromCache {
 impl Operation for ListKept {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<KeptInCache> {
         let mut kept = Vec::new();
-        let KeptPaths(inodes) = KeptPaths::load(&volume.namespace).map_err(failed)?;
+        let KeptPaths(inodes) = KeptPaths::load(&volume.namespace)?;
         for ino in inodes {
             let mut missing_files = 0;
             let FileTotals { files, bytes } =
                 for_each_batch(volume, ino, EVICTION_BATCH, &mut |roots, _| {
                     for root in roots {
-                        missing_files +=
-                            u64::from(!volume.evictor.has_all_data(root).map_err(failed)?);
+                        missing_files += u64::from(!volume.evictor.has_all_data(root)?);
                     }
                     Ok(())
                 })?;

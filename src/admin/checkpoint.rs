@@ -36,8 +36,7 @@ fn referenced_bytes(volume: &Volume) -> Result<u64> {
     let mut after = None;
     let mut bytes = 0;
     loop {
-        let page =
-            volume.namespace.contents_page(after.as_ref(), SIZING_PAGE_PINS).map_err(failed)?;
+        let page = volume.namespace.contents_page(after.as_ref(), SIZING_PAGE_PINS)?;
         let Some((last, _)) = page.last() else { return Ok(bytes) };
         after = Some(*last);
         let referenced = page.iter().filter(|(_, record)| record.is_pin());
@@ -61,7 +60,7 @@ impl FetchFailures {
     fn add(&mut self, volume: &Volume, roots: &[Cid], error: ReplicationError) -> Result<()> {
         self.first_error.get_or_insert(error);
         for root in roots {
-            let record = volume.namespace.content(root).map_err(failed)?;
+            let record = volume.namespace.content(root)?;
             let is_missing = record.is_some_and(|record| !record.is_here());
             if !is_missing {
                 continue;
@@ -79,13 +78,12 @@ impl FetchFailures {
     /// Fails with a message that names the affected files, if any download failed.
     fn into_result(self, volume: &Volume) -> Result<()> {
         let Some(error) = self.first_error else { return Ok(()) };
-        let mut paths: Vec<_> =
-            volume.paths.paths(self.examples).map_err(failed)?.into_values().collect();
+        let mut paths: Vec<_> = volume.paths.paths(self.examples)?.into_values().collect();
         paths.sort();
 
         let mut losses = LossList::of_volume(&volume.dir);
-        let missing_files = list_not_downloaded(&volume.namespace, &mut losses).map_err(failed)?;
-        losses.finish().map_err(failed)?;
+        let missing_files = list_not_downloaded(&volume.namespace, &mut losses)?;
+        losses.finish()?;
 
         // Either count can be the larger one: several files may share a pin, and a pin may be used
         // only by snapshots.
@@ -123,8 +121,7 @@ impl Operation for FetchAll {
         let mut done_bytes = 0;
         let mut failures = FetchFailures::default();
         loop {
-            let page =
-                volume.namespace.contents_page(after.as_ref(), FETCH_PAGE_PINS).map_err(failed)?;
+            let page = volume.namespace.contents_page(after.as_ref(), FETCH_PAGE_PINS)?;
             let Some((last, _)) = page.last() else { break };
             after = Some(*last);
             let referenced: Vec<_> = page.iter().filter(|(_, record)| record.is_pin()).collect();
@@ -159,9 +156,9 @@ impl Operation for WriteCheckpoint {
     fn run(self, Context { volume, progress, .. }: Context<'_>) -> Result<CheckpointStatus> {
         // An offline command closes the volume right away, so it cannot wait for the interval.
         let is_immediate = self.now || self.base || !volume.is_served();
-        volume.vfs.commit_all().map_err(failed)?;
+        volume.vfs.commit_all()?;
         if is_immediate {
-            let status = volume.checkpointer.checkpoint(self.base).map_err(failed)?;
+            let status = volume.checkpointer.checkpoint(self.base)?;
             return require_backend(volume, status);
         }
 
@@ -173,7 +170,7 @@ impl Operation for WriteCheckpoint {
         });
 
         let deadline = Duration::from_secs(interval_s) * 2 + CHECKPOINT_WAIT_MARGIN;
-        let status = volume.checkpointer.wait_for_regular(deadline).map_err(failed)?;
+        let status = volume.checkpointer.wait_for_regular(deadline)?;
         let status = status.ok_or_else(|| {
             failed("timed out waiting for the scheduled checkpoint; see the log, or use --now")
         })?;

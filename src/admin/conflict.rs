@@ -116,7 +116,7 @@ fn finish_resolution(
     kept_side: KeptSide,
 ) -> Result<Resolution> {
     remove_checkout(&volume.dir, &conflict.id)?;
-    volume.checkpointer.discard(&conflict).map_err(failed)?;
+    volume.checkpointer.discard(&conflict)?;
 
     let side = match kept_side {
         KeptSide::Mine => "this",
@@ -149,7 +149,7 @@ pub fn keep_theirs(dir: &Path, id: Option<&String>) -> Result<Resolution> {
     let as_new_base = true;
     let result = volume.checkpointer.checkpoint(as_new_base);
     volume.close()?;
-    result.map_err(failed)?;
+    result?;
     Ok(Resolution { id, kept: KeptSide::Theirs, snapshots: Vec::new() })
 }
 
@@ -173,8 +173,7 @@ fn create_checkout(volume: &Volume, conflict: &Conflict) -> Result<PathBuf> {
     copy_checkpoint(conflict, &checkpoints)?;
     let namespace = new_namespace(&dir)?;
     let keeps_local_replicas = false;
-    let loaded = load_head(&conflict.head, &namespace, &checkpoints, keeps_local_replicas)
-        .map_err(failed)?;
+    let loaded = load_head(&conflict.head, &namespace, &checkpoints, keeps_local_replicas)?;
 
     // This side's URLs come first, because they have this machine's paths and credentials.
     let mut specs = volume.registry.specs();
@@ -191,9 +190,8 @@ fn create_checkout(volume: &Volume, conflict: &Conflict) -> Result<PathBuf> {
 
     let backends = open_readers(&specs, &dir, &keys);
     let survey = Survey::run(volume.identity.id, &backends, &volume.bridge, SURVEY_DEADLINE);
-    let (recovered, _) =
-        loaded.without_further_patches().check(&namespace, &survey).map_err(failed)?;
-    namespace.engine().persist().map_err(failed)?;
+    let (recovered, _) = loaded.without_further_patches().check(&namespace, &survey)?;
+    namespace.engine().persist()?;
     drop((namespace, survey, backends));
 
     write_settings(&dir, &specs, &recovered.policy, &recovered.definitions)?;
@@ -212,13 +210,13 @@ fn create_checkout(volume: &Volume, conflict: &Conflict) -> Result<PathBuf> {
 /// Lists the differences between this side and the other side of a conflict.
 pub fn compare(volume: &Volume, request: &CompareConflict) -> Result<Comparison> {
     let conflict = find(&volume.checkpointer.diverged_heads(), request.id.as_ref())?;
-    volume.vfs.commit_all().map_err(failed)?;
-    let scratch = tempfile::tempdir_in(&conflict.dir).map_err(failed)?;
+    volume.vfs.commit_all()?;
+    let scratch = tempfile::tempdir_in(&conflict.dir)?;
     copy_checkpoint(&conflict, scratch.path())?;
 
     let theirs = new_namespace(scratch.path())?;
     let keeps_local_replicas = true;
-    load_head(&conflict.head, &theirs, scratch.path(), keeps_local_replicas).map_err(failed)?;
+    load_head(&conflict.head, &theirs, scratch.path(), keeps_local_replicas)?;
     let (names, display_path) = split_path(&request.path)?;
     let mut walk = DiffWalk {
         mine: &volume.namespace,
@@ -227,14 +225,14 @@ pub fn compare(volume: &Volume, request: &CompareConflict) -> Result<Comparison>
         comparison: Comparison::default(),
     };
 
-    let mine = resolve(walk.mine, &names).map_err(failed)?;
-    let theirs = resolve(walk.theirs, &names).map_err(failed)?;
+    let mine = resolve(walk.mine, &names)?;
+    let theirs = resolve(walk.theirs, &names)?;
     if mine.is_none() && theirs.is_none() {
         return Err(not_found(format!("neither side has {display_path}")));
     }
 
     let path: Vec<u8> = names.iter().flat_map(|name| [b"/", name.as_bytes()].concat()).collect();
-    walk.run(path, mine, theirs).map_err(failed)?;
+    walk.run(path, mine, theirs)?;
     walk.comparison.differences.sort_by(|a, b| a.path.cmp(&b.path));
     Ok(Comparison { id: conflict.id, ..walk.comparison })
 }

@@ -11,7 +11,7 @@ use std::ops::ControlFlow;
 use std::path::Path;
 
 use cairnfs_base::content::{ContentError, Profile, import_file, walk_post_order};
-use cairnfs_base::types::error::{Error, ErrorCode, Result, busy, failed, usage};
+use cairnfs_base::types::error::{Error, ErrorCode, Result, busy, usage};
 use cairnfs_base::types::{Cid, Suggestion, counted, grouped, printable};
 use cairnfs_metadata::checkpoint::{Manifest, load_checkpoint};
 use cairnfs_metadata::{ContentRecord, MetadataError, Problem, check_event_file};
@@ -136,16 +136,13 @@ pub(super) fn fsck(volume: &Volume, request: &Fsck, progress: Progress<'_>) -> R
     // Suspends local garbage collection, so that no block disappears during the check.
     let _hold = volume.store.hold();
     check_uncommitted(volume, &mut report)?;
-    read_all_rows(volume).map_err(failed)?;
+    read_all_rows(volume)?;
 
-    let metadata_problems = volume
-        .namespace
-        .check(repair, &mut |problem| {
-            report.removed_names +=
-                u64::from(repair && matches!(problem, Problem::DanglingName { .. }));
-            report.add("metadata", format!("metadata: {problem}"));
-        })
-        .map_err(failed)?;
+    let metadata_problems = volume.namespace.check(repair, &mut |problem| {
+        report.removed_names +=
+            u64::from(repair && matches!(problem, Problem::DanglingName { .. }));
+        report.add("metadata", format!("metadata: {problem}"));
+    })?;
     if repair {
         report.repaired_count += metadata_problems;
     }
@@ -204,12 +201,12 @@ fn check_uncommitted(volume: &Volume, report: &mut Report) -> Result<()> {
     let mut damaged = volume.vfs.staging_repair().damaged_files();
     // The commit of a damaged file fails, and the rest of the volume can still be checked.
     if damaged.is_empty() {
-        committed.map_err(failed)?;
+        committed?;
     }
 
     damaged.extend(volume.vfs.held_files());
     for ino in damaged {
-        let Some(path) = volume.namespace.path_of(ino).map_err(failed)? else { continue };
+        let Some(path) = volume.namespace.path_of(ino)? else { continue };
         let text = format!(
             "file {} has damaged uncommitted data; unless a backend's journal repairs it, \
              overwrite, restore or remove the file",
@@ -250,21 +247,18 @@ fn check_blocks(
     let mut damaged_blocks = Vec::new();
     // An estimate: the store's files also hold headers and deleted blocks.
     let total = if deep { volume.store.usage().ok().map(|usage| usage.used_bytes) } else { None };
-    volume
-        .store
-        .verify(
-            deep,
-            &mut |problem| {
-                report.add("store", format!("store: {}", problem.error));
-                damaged_blocks.push(problem.cid);
-            },
-            &mut |blocks, bytes| {
-                let what = if deep { "bytes verified" } else { "blocks checked" };
-                let done = if deep { bytes } else { blocks };
-                progress(ProgressReport { what: what.into(), done, total });
-            },
-        )
-        .map_err(failed)?;
+    volume.store.verify(
+        deep,
+        &mut |problem| {
+            report.add("store", format!("store: {}", problem.error));
+            damaged_blocks.push(problem.cid);
+        },
+        &mut |blocks, bytes| {
+            let what = if deep { "bytes verified" } else { "blocks checked" };
+            let done = if deep { bytes } else { blocks };
+            progress(ProgressReport { what: what.into(), done, total });
+        },
+    )?;
 
     if repair { repair_blocks(volume, damaged_blocks, report) } else { Ok(()) }
 }
@@ -272,7 +266,7 @@ fn check_blocks(
 fn repair_blocks(volume: &Volume, damaged_blocks: Vec<Cid>, report: &mut Report) -> Result<()> {
     for id in damaged_blocks {
         // Without an index entry, the fetch downloads the block from another replica and stores it.
-        volume.store.apply(&[IndexChange::Remove(id)]).map_err(failed)?;
+        volume.store.apply(&[IndexChange::Remove(id)])?;
         match volume.replicator.fetch(&id) {
             Ok(_) => report.repaired_count += 1,
             Err(error) => report.add_detail("repair", format!("repair: {error}")),
@@ -319,7 +313,7 @@ fn check_pins(
     };
 
     loop {
-        let page = volume.namespace.contents_page(after.as_ref(), PINS_PER_PAGE).map_err(failed)?;
+        let page = volume.namespace.contents_page(after.as_ref(), PINS_PER_PAGE)?;
         let Some((last, _)) = page.last() else { break };
         after = Some(*last);
         // A follower lacks the data of the writer's ignored files.
@@ -327,7 +321,7 @@ fn check_pins(
             record.is_pin() || (record.ignored_refs > 0 && volume.follower.is_none())
         };
         for (root, record) in page.iter().filter(|(_, record)| is_needed(record)) {
-            let is_local = volume.store.contains(root).map_err(failed)?;
+            let is_local = volume.store.contains(root)?;
             if !is_local && !record.is_elsewhere() {
                 add_damaged(*root, "it is not in the store and has no other copy".into());
             } else if deep
@@ -422,8 +416,8 @@ fn verify_checkpoint(dir: &Path, manifest_path: &Path) -> Result<(), String> {
 fn check_checkpoints(volume: &Volume, repair: bool, report: &mut Report) -> Result<()> {
     let dir = volume.dir.join("checkpoints");
     let mut manifests = Vec::new();
-    for entry in std::fs::read_dir(&dir).map_err(failed)? {
-        let path = entry.map_err(failed)?.path();
+    for entry in std::fs::read_dir(&dir)? {
+        let path = entry?.path();
         if path.extension().is_some_and(|extension| extension == "json") {
             manifests.push(path);
         }
@@ -435,7 +429,7 @@ fn check_checkpoints(volume: &Volume, repair: bool, report: &mut Report) -> Resu
         report.add("checkpoint", format!("checkpoint {}: {reason}", newest.display()));
         if repair {
             let as_new_base = true;
-            volume.checkpointer.checkpoint(as_new_base).map_err(failed)?;
+            volume.checkpointer.checkpoint(as_new_base)?;
             report.repaired_count += 1;
         }
     } else if let Some(path) = volume.checkpointer.last_repaired_file() {

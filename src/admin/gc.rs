@@ -106,7 +106,7 @@ fn release_restore_points(
     request: &CollectGarbage,
 ) -> Result<u64> {
     // A restore point in progress is completed first, so that `--no-grace` removes it too.
-    volume.vfs.finish_restore_point().map_err(failed)?;
+    volume.vfs.finish_restore_point()?;
     let keeper = RestorePointKeeper::new(volume);
     if request.abandon_whole {
         abandon_whole_points(volume, ids)?;
@@ -125,7 +125,7 @@ fn release_restore_points(
 
     if request.abandon_whole {
         let retention = Retention::new(&volume.namespace, volume.registry.locations());
-        ids.iter().try_for_each(|id| retention.abandon_earlier_versions(id)).map_err(failed)?;
+        ids.iter().try_for_each(|id| retention.abandon_earlier_versions(id))?;
     }
     Ok(removed_count)
 }
@@ -219,7 +219,7 @@ fn is_exempt(volume: &Volume, id: &BackendId) -> bool {
 fn kept_for_whole_states(volume: &Volume, ids: &[BackendId]) -> Result<BTreeMap<String, u64>> {
     let mut bytes_by_backend = BTreeMap::new();
     for id in ids.iter().filter(|id| !volume.whole_points.has_caught_up(id)) {
-        let bytes = volume.whole_points.superseded_bytes(id).map_err(failed)?;
+        let bytes = volume.whole_points.superseded_bytes(id)?;
         if bytes > 0 {
             bytes_by_backend.insert(id.to_string(), bytes);
         }
@@ -241,7 +241,7 @@ fn abandon_whole_points(volume: &Volume, ids: &[BackendId]) -> Result<()> {
         if id.is_local() {
             return Err(usage("only a backend has a whole state; name one with --backend"));
         }
-        if volume.whole_points.abandon(id).map_err(failed)? {
+        if volume.whole_points.abandon(id)? {
             let detail = "its last whole state was abandoned";
             record_event(volume, EventKind::SettingChanged, id.as_str(), detail);
         }
@@ -283,18 +283,18 @@ fn collect_local_with_retries(volume: &Volume, collector: &Collector) -> Result<
     let mut total: Option<CollectReport> = None;
     for _ in 0..MAX_ATTEMPTS {
         let point_before = newest_point();
-        volume.vfs.finish_restore_point().map_err(failed)?;
+        volume.vfs.finish_restore_point()?;
         if let Some(pass) = collector.collect()? {
             total = Some(total.unwrap_or_default().followed_by(pass));
             if pass.more {
                 // A pack that this pass has closed can be collected only once it is durable.
-                volume.store.sync_appended().map_err(failed)?;
+                volume.store.sync_appended()?;
                 continue;
             }
             break;
         }
 
-        volume.vfs.finish_restore_point().map_err(failed)?;
+        volume.vfs.finish_restore_point()?;
         if newest_point() != point_before {
             continue;
         }
@@ -364,7 +364,7 @@ fn collect_backend(
     }
 
     if has_other_keys {
-        volume.collector.retire_journal(id).map_err(failed)?;
+        volume.collector.retire_journal(id)?;
     }
     Ok(GcPass::Backend { backend: id.to_string(), collected: report })
 }

@@ -3,7 +3,7 @@
 //! A quota limits the bytes or the inodes, or both, below a directory. A follower counts the usage
 //! for each request.
 
-use cairnfs_base::types::error::{Result, failed, not_found, usage};
+use cairnfs_base::types::error::{Result, not_found, usage};
 use cairnfs_base::types::printable_path;
 use cairnfs_metadata::{EventKind, MetadataError, QuotaLimits, QuotaUsage};
 use cairnfs_vfs::VfsError;
@@ -41,7 +41,7 @@ fn updated_limit(requested: Option<u64>, current: Option<u64>) -> Option<u64> {
 
 fn describe(volume: &Volume, usage: &QuotaUsage) -> Result<Quota> {
     let QuotaUsage { ino, limits, bytes, inodes } = *usage;
-    let path = volume.namespace.path_of(ino).map_err(failed)?.unwrap_or_default();
+    let path = volume.namespace.path_of(ino)?.unwrap_or_default();
     Ok(Quota {
         path: printable_path(&path),
         inode: ino,

@@ -180,7 +180,7 @@ pub fn change(volume: &Volume, values: &BTreeMap<String, String>) -> Result<Vec<
     volume
         .replicator
         .set_times(grace, |options| apply_result = apply_to_machine(&runtime_settings, options));
-    apply_result.map_err(failed)?;
+    apply_result?;
     Ok(changed)
 }
 

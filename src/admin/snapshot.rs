@@ -74,7 +74,7 @@ fn describe_point(point: &RestorePoint) -> Snapshot {
 
 /// Sets [`Snapshot::incomplete`] on those of `snapshots` that have a file whose content is lost.
 fn flag_incomplete(volume: &Volume, snapshots: &mut [Snapshot]) -> Result<()> {
-    let incomplete = volume.replicator.lost_contents().incomplete_snapshots().map_err(failed)?;
+    let incomplete = volume.replicator.lost_contents().incomplete_snapshots()?;
     for snapshot in snapshots {
         let names = if snapshot.restore_point { &incomplete.points } else { &incomplete.manual };
         snapshot.incomplete |= names.contains(&snapshot.name);
@@ -124,7 +124,7 @@ impl Operation for HoldSnapshot {
 
         refuse_read_only(volume)?;
         let _gc_pause = volume.store.hold();
-        volume.namespace.points.hold(point.number, self.held).map_err(failed)?;
+        volume.namespace.points.hold(point.number, self.held)?;
         apply_point_changes(volume)?;
         flagged(volume, describe_point(&RestorePoint { held: self.held, ..point }))
             .map(HeldSnapshot)
@@ -183,7 +183,7 @@ impl Operation for CreateSnapshot {
 
 impl Operation for ListSnapshots {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<Snapshots> {
-        let manual = volume.namespace.snapshots().map_err(failed)?;
+        let manual = volume.namespace.snapshots()?;
         let mut snapshots: Vec<_> =
             manual.iter().map(|(name, _, note)| describe_manual(name, note)).collect();
 
@@ -208,7 +208,7 @@ struct ManualSnapshot {
 
 fn find_manual(volume: &Volume, text: &str) -> Result<ManualSnapshot> {
     let requested_name = parse_name(text)?;
-    for (name, root, note) in volume.namespace.snapshots().map_err(failed)? {
+    for (name, root, note) in volume.namespace.snapshots()? {
         if name == requested_name {
             return Ok(ManualSnapshot { name, root, note });
         }
@@ -231,7 +231,7 @@ fn exclusive_bytes_of_point(volume: &Volume, point: &RestorePoint) -> Result<u64
         }
         Ok(())
     });
-    scan.map_err(failed)?;
+    scan?;
     Ok(bytes)
 }
 
@@ -240,7 +240,7 @@ fn exclusive_bytes_of_point(volume: &Volume, point: &RestorePoint) -> Result<u64
 fn exclusive_bytes_of_tree(volume: &Volume, top: Ino) -> Result<u64> {
     let mut bytes = 0;
     each_file(volume, top, &mut |_, root| {
-        if let Some(record) = volume.namespace.content(&root).map_err(failed)?
+        if let Some(record) = volume.namespace.content(&root)?
             && record.refs == 1
         {
             bytes += record.size;
@@ -270,7 +270,7 @@ impl Operation for RemoveSnapshot {
         let text = self.name.as_str();
         if let Some(point) = find_point(volume, text) {
             refuse_read_only(volume)?;
-            let removed_count = volume.namespace.points.remove(&[point.number]).map_err(failed)?;
+            let removed_count = volume.namespace.points.remove(&[point.number])?;
             if removed_count == 0 {
                 let release =
                     Suggestion::cairn("snapshot release").arg(point.name()).on(&volume.dir);

@@ -13,7 +13,7 @@ use std::path::{Component, Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use cairnfs_base::types::error::{Error, ErrorCode, Result, failed, not_found, usage};
+use cairnfs_base::types::error::{Error, ErrorCode, Result, not_found, usage};
 use cairnfs_base::types::{Suggestion, printable};
 use cairnfs_volume::identity::{Identity, Lock, default_volume};
 use cairnfs_volume::mountpoint::beside::moved_with;
@@ -157,7 +157,7 @@ pub(super) struct MountedPath {
 
 /// Finds the mount that contains `path`, or returns `None` if there is none.
 pub(super) fn mount_containing(path: &Path) -> Result<Option<MountedPath>> {
-    let absolute = std::path::absolute(path).map_err(failed)?;
+    let absolute = std::path::absolute(path)?;
     // Resolve symlinks in the parent only: subcommands operate on a final symlink itself.
     let resolved = match (absolute.parent(), absolute.file_name()) {
         (Some(parent), Some(name)) => parent.canonicalize().map(|parent| parent.join(name)),
@@ -343,7 +343,7 @@ impl Target {
 
     /// Selects the volume in `dir`. Fails unless `dir` is a volume that this user may use.
     fn of_directory(dir: &Path) -> Result<Self> {
-        let volume = std::path::absolute(dir).map_err(failed)?;
+        let volume = std::path::absolute(dir)?;
         match missing_identity_error(&volume) {
             Some(failure) if failure.code == ErrorCode::NotFound && !mounts().is_empty() => {
                 return Err(volume_not_found(&failure.to_string()));

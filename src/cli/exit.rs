@@ -30,12 +30,12 @@ pub(super) fn report_failure(failure: &Error) -> ExitCode {
 pub(super) fn on_termination(mut handle: impl FnMut(i32) + Send + 'static) -> Result<()> {
     use tokio::signal::unix::{SignalKind, signal};
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(failed)?;
+    let runtime = runtime?;
 
     // The handlers are registered on this thread, so they are in place when this function returns.
     let runtime_context = runtime.enter();
-    let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
-    let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
     drop(runtime_context);
 
     let wait = move || {

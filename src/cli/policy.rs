@@ -183,7 +183,7 @@ fn confirm_change(target: &Target, scope: PolicyScope, text: &str, output: &Outp
 
 /// Asks whether the copies that were just described may be released, and fails if not.
 pub(super) fn confirm_release() -> Result<()> {
-    if ask("Release these copies?").map_err(failed)? {
+    if ask("Release these copies?")? {
         return Ok(());
     }
     Err(failed("nothing was changed"))

@@ -145,7 +145,7 @@ pub(super) fn publish(request: &Publish, output: &Output) -> Result<()> {
     // The name depends only on the volume and path, so publishing again replaces the pin.
     let name = format!("{}/{}", Identity::load(target.volume())?.id, path_in_volume.escape_ascii());
     let kubo = publisher(&spec, &name).map(Arc::new).map_err(|error| kubo_failure(&error))?;
-    let bridge = Bridge::start(1).map_err(failed)?;
+    let bridge = Bridge::start(1)?;
     if request.stop {
         return unpublish(request, &kubo, &bridge, output);
     }
@@ -215,7 +215,7 @@ fn upload(
     bridge: &Bridge,
     output: &Output,
 ) -> Result<Uploaded> {
-    let (reader, writer) = std::io::pipe().map_err(failed)?;
+    let (reader, writer) = std::io::pipe()?;
     // The uploader cannot tell a failed export from the end of the archive, so success is signalled
     // separately.
     let (complete_sender, complete_receiver) = tokio::sync::oneshot::channel();
@@ -224,7 +224,7 @@ fn upload(
     let import = move || {
         call_kubo(&bridge, UPLOAD_TIMEOUT, kubo.take_in(OwnedFd::from(reader), complete_receiver))
     };
-    let uploader = Worker::new("cairn-publish").spawn(import).map_err(failed)?;
+    let uploader = Worker::new("cairn-publish").spawn(import)?;
 
     let export = ExportPublication { path: path_in_volume, fd: writer.as_raw_fd(), sensitive };
     let export_result = target.call(&export, output);

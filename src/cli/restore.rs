@@ -63,7 +63,7 @@ pub(super) fn ask_about_newer(mixture: &str, output: &Output) -> Result<NewerNam
     }
 
     let question = format!("cairn: {mixture}\nDelete the newer names, keep them, or stop? [d/k/S]");
-    let answer = ask_for_text(&question).map_err(failed)?.unwrap_or_default();
+    let answer = ask_for_text(&question)?.unwrap_or_default();
     Ok(match answer.to_lowercase().as_str() {
         "d" | "delete" => NewerNames::Delete,
         "k" | "keep" => NewerNames::Keep,

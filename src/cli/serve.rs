@@ -113,7 +113,7 @@ fn store_url(store: String) -> Result<String> {
         return Ok(store);
     }
 
-    let path = std::path::absolute(expand_home(store.into())?).map_err(failed)?;
+    let path = std::path::absolute(expand_home(store.into())?)?;
     let url = Url::from_file_path(&path).map_err(|()| {
         Error::new(ErrorCode::Usage, format!("{} is not a valid path", path.display()))
     })?;

@@ -210,10 +210,10 @@ impl DaemonState {
             self.replicate_tree(&volume)?;
         } else if voting.has_voters() && voting.obstacle().is_none() {
             let policy = Policy { level: Level::Progressive, ..Policy::default() };
-            volume.checkpointer.acknowledge(&policy).map_err(failed)?;
+            volume.checkpointer.acknowledge(&policy)?;
         } else {
             let as_base = false;
-            volume.checkpointer.checkpoint_within(as_base, CHECKPOINT_WAIT).map_err(failed)?;
+            volume.checkpointer.checkpoint_within(as_base, CHECKPOINT_WAIT)?;
         }
         Ok(())
     }

@@ -145,13 +145,13 @@ fn spawn_server(
         }
     };
 
-    let thread = Worker::new("cairn-http").spawn(run_server).map_err(failed)?;
+    let thread = Worker::new("cairn-http").spawn(run_server)?;
     let hint = "choose another address: --http ADDRESS:PORT, or http.listen in cairn.toml";
     let address = receiver.recv().map_err(failed)?;
     let address = address.map_err(|error| failed(format!("{error}; {hint}")))?;
 
     let url = dashboard_url(address, &serve, &config.hosts);
-    pin_requests::start(daemon_state).map_err(failed)?;
+    pin_requests::start(daemon_state)?;
     tracing::info!(%url, "serving the API and the dashboard");
     Ok(HttpServer { thread, url })
 }

@@ -6,7 +6,7 @@
 
 use std::path::Path;
 
-use cairnfs_base::types::error::{Result, failed, usage};
+use cairnfs_base::types::error::{Result, usage};
 use cairnfs_vfs::fuse::restrictions_of;
 use cairnfs_volume::Volume;
 use cairnfs_volume::config::{AccessConfig, Config, MOUNT_FLAGS_KEY, Settings};
@@ -17,11 +17,11 @@ pub(super) fn of_volume(volume: &Volume, mountpoint: &Path) -> Result<Vec<&'stat
     if let Some(flags) = Settings::load(&volume.dir).map_err(usage)?.access.mount_flags() {
         return Ok(flags);
     }
-    if !volume.namespace.facts.is_adopted().map_err(failed)? {
+    if !volume.namespace.facts.is_adopted()? {
         return Ok(Vec::new());
     }
 
-    let flags = restrictions_of(mountpoint).map_err(failed)?;
+    let flags = restrictions_of(mountpoint)?;
     let setting = [(MOUNT_FLAGS_KEY.to_owned(), AccessConfig::mount_flags_text(&flags))].into();
     if !flags.is_empty()
         && let Err(error) = Config::set(&volume.dir, &setting)

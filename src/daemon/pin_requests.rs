@@ -130,7 +130,7 @@ fn load_requests(path: &Path) -> Result<Vec<StoredRequest>> {
         format: u32,
     }
 
-    let Some(text) = if_exists(fs::read(path)).map_err(failed)? else { return Ok(Vec::new()) };
+    let Some(text) = if_exists(fs::read(path))? else { return Ok(Vec::new()) };
     let damaged = |error: serde_json::Error| {
         let text = format!(
             "{} is damaged ({error}); remove it. Pinned data remains in {FOLDER}/",
@@ -245,7 +245,7 @@ impl PinRequestQueue {
         let result = work(&mut requests).and_then(|value| {
             let text =
                 serde_json::to_vec(&RequestFile { format: FORMAT, requests: requests.clone() });
-            replace_file(&self.path, &text.map_err(failed)?, QUEUE_FILE_MODE).map_err(failed)?;
+            replace_file(&self.path, &text.map_err(failed)?, QUEUE_FILE_MODE)?;
             Ok(value)
         });
         *stored = Some(if result.is_ok() { requests } else { before });
@@ -517,7 +517,7 @@ impl PinRequestQueue {
 /// file has it.
 fn existing_path(volume: &Volume, cid: &str) -> Result<Option<String>> {
     let (root, _) = find_pin(volume, cid)?;
-    let path = volume.paths.paths([root]).map_err(failed)?.remove(&root);
+    let path = volume.paths.paths([root])?.remove(&root);
     Ok(path.map(|path| path.trim_start_matches('/').to_owned()))
 }
 
@@ -594,11 +594,11 @@ fn fetch(daemon_state: &DaemonState, request: &StoredRequest) -> Result<Option<F
         let volume = daemon_state.volume()?;
         (PinRequestQueue::retriever(&volume)?, volume.dir.clone())
     };
-    let archive = tempfile::tempfile_in(dir).map_err(failed)?;
-    let root = parse_cid(&request.pin.cid).map_err(failed)?.narrow();
+    let archive = tempfile::tempfile_in(dir)?;
+    let root = parse_cid(&request.pin.cid)?.narrow();
     let origins = request.pin.origins.clone().unwrap_or_default();
 
-    let mut output = tokio::fs::File::from_std(archive.try_clone().map_err(failed)?);
+    let mut output = tokio::fs::File::from_std(archive.try_clone()?);
     let cancelled = async {
         while daemon_state.volume.lock().is_some() && daemon_state.requests.contains(&request.id) {
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -611,7 +611,7 @@ fn fetch(daemon_state: &DaemonState, request: &StoredRequest) -> Result<Option<F
         }
     };
 
-    let bridge = Bridge::start(1).map_err(failed)?;
+    let bridge = Bridge::start(1)?;
     match bridge.wait(FETCH_DEADLINE, fetch_or_cancel).map_err(failed)? {
         None => Ok(None),
         Some(fetched) => fetched.map(|()| Some(archive)).map_err(failed),
@@ -628,7 +628,7 @@ fn fetch_and_import(daemon_state: &DaemonState, request: &StoredRequest) -> Resu
     }
 
     let Some(mut archive) = fetch(daemon_state, request)? else { return Ok(None) };
-    archive.rewind().map_err(failed)?;
+    archive.rewind()?;
     let volume = daemon_state.volume()?;
     let path = unused_path(&volume, request)?;
     daemon_state.requests.change_one(&request.id, |stored| stored.path = Some(path.clone()))?;

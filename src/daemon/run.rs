@@ -149,7 +149,7 @@ impl Daemon {
         start_workers(volume, self.state.mountpoint.clone())?;
         if volume.follower.is_some() || self.cluster.is_some() {
             let interval = if let Sharing::Follow(interval) = sharing { *interval } else { None };
-            tail::start(&self.state, interval).map_err(failed)?;
+            tail::start(&self.state, interval)?;
         }
         Ok(())
     }
@@ -197,7 +197,7 @@ impl Daemon {
         volume.registry.activity().end();
 
         // New clients now find no daemon and wait for the lock.
-        std::fs::remove_file(volume.dir.join("control.sock")).map_err(failed)?;
+        std::fs::remove_file(volume.dir.join("control.sock"))?;
         // Reject new commands, then wait for the running ones.
         drop(state.volume.lock().take());
 
@@ -312,7 +312,7 @@ fn mount(
     let is_writer = !options.read_only && matches!(sharing, Sharing::None);
     // Record in the metadata that `cairn adopt` has made this volume from an existing folder.
     if is_writer && AdoptedFolder::of_volume(&volume.dir).is_some() {
-        volume.namespace.facts.note_adoption().map_err(failed)?;
+        volume.namespace.facts.note_adoption()?;
     }
 
     let mut restrictions = super::mount_flags::of_volume(&volume, &request.mountpoint)?;
@@ -323,13 +323,13 @@ fn mount(
     options.kernel_options = fuse::with_restrictions(&options.kernel_options, &restrictions);
     let forwarding = daemon.cluster.as_ref().and_then(ClusterService::forwarding);
 
-    if !options.read_only && volume.namespace.facts.is_adopted().map_err(failed)? {
+    if !options.read_only && volume.namespace.facts.is_adopted()? {
         let is_adopted_folder =
             protect_covered_directory(&volume, &request.mountpoint, &daemon.stop_signal);
         if is_writer && is_adopted_folder {
             // Delete the record of an earlier `cairn leave`. The folder no longer holds the files
             // that it put there.
-            volume.namespace.facts.note_departure(None).map_err(failed)?;
+            volume.namespace.facts.note_departure(None)?;
         }
     }
     let owners = Settings::load(&volume.dir).map_err(usage)?.access.owner_map();
@@ -411,7 +411,7 @@ fn serve_mount(
 ) -> Result<()> {
     let is_service = host == Host::Program && request.ready.is_none();
     let manager = if is_service { ServiceManager::FromEnvironment } else { ServiceManager::None };
-    own_mount::prepare().map_err(failed)?;
+    own_mount::prepare()?;
 
     let mountpoint = Some(request.mountpoint.clone());
     let mode = VolumeMode { mountpoint, is_served: true, ..request.mode.clone() };
@@ -513,7 +513,7 @@ fn wait_for_unmount(session: fuse::Session, stop_signal: &StopSignal) -> Result<
         ended.trigger();
         stop.trigger();
     };
-    Worker::new("cairn-session").run(wait).map_err(failed)?;
+    Worker::new("cairn-session").run(wait)?;
 
     stop_signal.wait();
     Ok(session_ended.wait(stop_signal.time_left()))

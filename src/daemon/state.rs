@@ -108,9 +108,7 @@ impl DaemonState {
         // A mount that forwards its calls may be waiting for the leader, which is no fault of this
         // daemon, so it is not probed.
         let forwards = self.node.get().is_some_and(|node| node.forwards_writes());
-        if forwards
-            || self.mount_probe.responds(mountpoint, MOUNT_RESPONSE_TIMEOUT).map_err(failed)?
-        {
+        if forwards || self.mount_probe.responds(mountpoint, MOUNT_RESPONSE_TIMEOUT)? {
             return Ok(());
         }
 

@@ -13,7 +13,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use cairnfs_base::runtime::{UseKind, uses_below};
-use cairnfs_base::types::error::{Error, ErrorCode, Failure, Result, failed, usage};
+use cairnfs_base::types::error::{Error, ErrorCode, Failure, Result, usage};
 use cairnfs_base::types::{AccessTimes, Cid, FileKind, Ino, Suggestion, counted, printable};
 use cairnfs_replication::{BackendState, BackendStatus, cause_and_hint};
 use cairnfs_vfs::fuse;
@@ -120,7 +120,7 @@ impl PendingPins {
 
 /// Returns a few distinct errors from the head of the queue.
 fn queue_errors(volume: &Volume) -> Result<Vec<String>> {
-    let rows = volume.namespace.queue_page(None, MAX_LISTED_FILES).map_err(failed)?;
+    let rows = volume.namespace.queue_page(None, MAX_LISTED_FILES)?;
     let mut errors: Vec<String> = rows.into_iter().map(|(_, row)| row.last_error).collect();
     errors.retain(|reason| !reason.is_empty());
     errors.sort();
@@ -175,7 +175,7 @@ fn describe_backend(volume: &Volume, status: &BackendStatus) -> String {
 /// Returns the paths of some queued files. Pins have no back references to files, so this searches
 /// the tree for a bounded time.
 fn pending_paths(volume: &Volume) -> Result<Vec<String>> {
-    let rows = volume.namespace.queue_page(None, MAX_SEARCHED_ROOTS).map_err(failed)?;
+    let rows = volume.namespace.queue_page(None, MAX_SEARCHED_ROOTS)?;
     let roots: HashSet<Cid> = rows.into_iter().map(|(root, _)| root).collect();
     let start = Instant::now();
     let mut visited = 0;
@@ -184,8 +184,7 @@ fn pending_paths(volume: &Volume) -> Result<Vec<String>> {
     while let Some(UnvisitedDirectory { ino: directory, path }) = stack.pop() {
         let mut after = 0;
         loop {
-            let page =
-                volume.namespace.read_directory(directory, after, PAGE_ENTRIES).map_err(failed)?;
+            let page = volume.namespace.read_directory(directory, after, PAGE_ENTRIES)?;
             after = page.entries.last().map_or(after, |(_, dentry)| dentry.cookie);
             for (name, dentry) in page.entries {
                 visited += 1;

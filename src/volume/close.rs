@@ -61,7 +61,7 @@ impl Volume {
         {
             return Ok(());
         }
-        self.vfs.ensure_current_restore_point().map_err(failed)?;
+        self.vfs.ensure_current_restore_point()?;
         self.whole_points.advance_now().map_err(failed)
     }
 

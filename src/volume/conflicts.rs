@@ -5,7 +5,7 @@
 use std::fs;
 use std::path::Path;
 
-use cairnfs_base::types::error::{Result, damaged, failed, not_found, usage};
+use cairnfs_base::types::error::{Result, damaged, not_found, usage};
 use cairnfs_metadata::checkpoint::Manifest;
 use cairnfs_replication::{Conflict, PATCH_FILE};
 
@@ -46,8 +46,8 @@ pub fn copy_checkpoint(conflict: &Conflict, destination: &Path) -> Result<()> {
     let patches = conflict.dir.join(PATCH_FILE).exists().then(|| PATCH_FILE.to_owned());
     for name in conflict.head.manifest.files().map(Manifest::local_name).chain(patches) {
         let path = destination.join(&name);
-        fs::create_dir_all(path.parent().unwrap_or(destination)).map_err(failed)?;
-        fs::copy(conflict.dir.join(&name), &path).map_err(failed)?;
+        fs::create_dir_all(path.parent().unwrap_or(destination))?;
+        fs::copy(conflict.dir.join(&name), &path)?;
     }
     Ok(())
 }

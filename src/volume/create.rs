@@ -74,7 +74,7 @@ impl Volume {
 /// Initializes the backends of the new volume in `dir`, and returns them. Of several URLs that may
 /// lead to the same storage, only the first is kept.
 fn initialize_backends(dir: &Path, specs: Vec<BackendSpec>) -> Result<Vec<BackendSpec>> {
-    let bridge = Bridge::start(1).map_err(failed)?;
+    let bridge = Bridge::start(1)?;
     let mut distinct: Vec<(BackendSpec, Arc<dyn Backend>)> = Vec::new();
     for spec in specs {
         let create_if_missing = true;
@@ -105,7 +105,7 @@ pub fn prepare_folder(dir: &Path) -> Result<()> {
 
     let io = |e| failed(format!("{}: {e}", dir.display()));
     std::fs::create_dir_all(dir).map_err(io)?;
-    let occupied = std::fs::read_dir(dir).map_err(failed)?.filter_map(Result::ok).any(|entry| {
+    let occupied = std::fs::read_dir(dir)?.filter_map(Result::ok).any(|entry| {
         let name = entry.file_name().to_string_lossy().into_owned();
         !LEFTOVERS.contains(&name.as_str()) && !name.starts_with(SCRATCH_PREFIX)
     });
@@ -161,7 +161,7 @@ pub fn write_settings(
     policy: &Policy,
     definitions: &BTreeMap<String, String>,
 ) -> Result<()> {
-    std::fs::write(Config::path(dir), TEMPLATE).map_err(failed)?;
+    std::fs::write(Config::path(dir), TEMPLATE)?;
     Config::set_policy(dir, policy).map_err(failed)?;
     for (name, text) in definitions {
         Config::set_definition(dir, name, Some(text)).map_err(failed)?;

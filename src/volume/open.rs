@@ -139,10 +139,9 @@ impl Volume {
 
         // Opening the store truncates unindexed data, so the index must be durable first: a crash
         // must not bring back entries for that data.
-        namespace.engine().persist().map_err(failed)?;
+        namespace.engine().persist()?;
 
-        let log =
-            Arc::new(EventLog::open(&dir.join("events"), Arc::clone(&namespace)).map_err(failed)?);
+        let log = Arc::new(EventLog::open(&dir.join("events"), Arc::clone(&namespace))?);
         let activity = registry.activity().clone();
         let events = Events::with_activity(Arc::clone(&namespace), Arc::clone(&clock), activity)
             .map_err(|error| metadata_failure(dir, &error))?;
@@ -285,7 +284,7 @@ impl LockedDirectory {
             // a cluster keeps it up to date.
             super::follow::leftovers::remove_marker(dir)?;
         }
-        Ok(Self { lock, bridge: Bridge::start(RUNTIME_THREADS).map_err(failed)? })
+        Ok(Self { lock, bridge: Bridge::start(RUNTIME_THREADS)? })
     }
 }
 
@@ -319,6 +318,6 @@ fn new_registry(
 
 /// Returns the local store's failure domain, which is its device.
 fn local_domain(dir: &Path) -> Result<String> {
-    let device = std::fs::metadata(dir).map_err(failed)?.dev();
+    let device = std::fs::metadata(dir)?.dev();
     Ok(format!("device:{}:{}", rustix::fs::major(device), rustix::fs::minor(device)))
 }

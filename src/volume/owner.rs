@@ -151,7 +151,7 @@ pub fn ownership(dir: &Path) -> Result<Ownership> {
     }
 
     // Keep the directory open, and return a path that leads through its descriptor.
-    let name = std::path::absolute(dir).map_err(failed)?;
+    let name = std::path::absolute(dir)?;
     let identity = DirectoryId { device: stat.st_dev, inode: stat.st_ino };
     Ok(Ownership::Own(pin_directory(directory.into(), identity, &name)))
 }

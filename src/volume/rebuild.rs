@@ -127,7 +127,7 @@ struct Stage {
 impl Stage {
     fn create(volume: &Path) -> Result<Self> {
         let dir = volume.join(STAGE_DIR);
-        remove_all(&dir).and_then(|()| fs::create_dir(&dir)).map_err(failed)?;
+        remove_all(&dir).and_then(|()| fs::create_dir(&dir))?;
         Ok(Self { namespace: new_namespace(&dir)?, dir })
     }
 
@@ -136,12 +136,12 @@ impl Stage {
     /// be discarded if that is empty.
     fn commit(self, event: &str, keep_old_as: &str) -> Result<()> {
         let event = EventRecord::new(SystemClock.now(), EventKind::Recover, "volume").detail(event);
-        self.namespace.append_event(&event).map_err(failed)?;
-        self.namespace.engine().persist().map_err(failed)?;
+        self.namespace.append_event(&event)?;
+        self.namespace.engine().persist()?;
 
         let Self { dir, namespace } = self;
         drop(namespace);
-        File::open(&dir).and_then(sync_filesystem).map_err(failed)?;
+        File::open(&dir).and_then(sync_filesystem)?;
         failpoint::reach("rebuild.staged");
         replace_file(&dir.join(READY_MARKER), keep_old_as.as_bytes(), READY_MARKER_MODE)
             .map_err(failed)
@@ -234,7 +234,7 @@ impl Stage {
         survey: &Survey,
     ) -> Result<()> {
         let config = Settings::load(volume).map_err(failed)?.config;
-        fs::copy(Config::path(volume), Config::path(&self.dir)).map_err(failed)?;
+        fs::copy(Config::path(volume), Config::path(&self.dir))?;
         Config::set_policy(&self.dir, &recovered.policy).map_err(failed)?;
         for name in config.policies.keys().chain(recovered.definitions.keys()) {
             let text = recovered.definitions.get(name).map(String::as_str);
@@ -243,7 +243,7 @@ impl Stage {
 
         // A backend that the new head lacks is dropped only if the old head listed it. Otherwise it
         // was added on this machine since.
-        let old_head = newest_local_head(&volume.join("checkpoints")).map_err(failed)?;
+        let old_head = newest_local_head(&volume.join("checkpoints"))?;
         let was_listed =
             |id: &str| old_head.as_ref().is_some_and(|old| old.manifest.backends.contains_key(id));
         let mut specs = config.backends;
@@ -261,7 +261,7 @@ impl Stage {
 
         let mut markers = BTreeMap::new();
         for spec in &specs {
-            let marker = BackendNote::load(old, &spec.id).map_err(failed)?.marker;
+            let marker = BackendNote::load(old, &spec.id)?.marker;
             markers.extend(marker.map(|marker| (spec.id.clone(), marker)));
         }
         note_backends(&self.namespace, &specs, survey, &recovered.manifest, &markers)
@@ -371,8 +371,8 @@ pub(crate) fn fast_forward(
         }
     };
 
-    let dropped = stage.count_dropped_contents(old.namespace).map_err(failed)?
-        + ignored::count_dropped(old.namespace, &stage.namespace).map_err(failed)?;
+    let dropped = stage.count_dropped_contents(old.namespace)?
+        + ignored::count_dropped(old.namespace, &stage.namespace)?;
     if dropped > 0 {
         let files = cairnfs_base::types::counted(dropped, "file", "files");
         let reason = format!("it would drop {files} that only this disk has");
@@ -394,7 +394,7 @@ pub(crate) fn switch(
 ) -> Result<Unsent> {
     let stage = Stage::create(dir)?;
     super::conflicts::copy_checkpoint(conflict, &stage.dir.join("checkpoints"))?;
-    let recovered = stage.load_foreign_head(old, &conflict.head, survey).map_err(failed)?;
+    let recovered = stage.load_foreign_head(old, &conflict.head, survey)?;
     stage.adopt_settings(dir, old.namespace, &recovered, survey)?;
     stage.commit(
         &format!("conflict {} resolved; switched to {recovered}", conflict.id),
@@ -405,7 +405,7 @@ pub(crate) fn switch(
 
 /// Opens an empty namespace in `dir/meta`.
 pub fn new_namespace(dir: &Path) -> Result<Namespace> {
-    let engine = EmbeddedEngine::open(&dir.join("meta"), ENGINE_CACHE_BYTES).map_err(failed)?;
+    let engine = EmbeddedEngine::open(&dir.join("meta"), ENGINE_CACHE_BYTES)?;
     Namespace::open(Arc::new(engine) as Arc<dyn Engine>, SystemClock.now()).map_err(failed)
 }
 
@@ -438,8 +438,8 @@ pub(crate) fn note_backends(
                 ..BackendNote::default()
             },
         };
-        note.store(namespace, &spec.id).map_err(failed)?;
-        resume_draining(namespace, &spec.id).map_err(failed)?;
+        note.store(namespace, &spec.id)?;
+        resume_draining(namespace, &spec.id)?;
     }
 
     Ok(())

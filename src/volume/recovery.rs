@@ -172,8 +172,8 @@ pub fn open_readers(
 /// # Errors
 /// `Usage` for an invalid URL.
 pub fn existing_volumes(urls: &[String]) -> Result<Vec<(String, VolumeSummary)>> {
-    let scratch = tempfile::tempdir().map_err(failed)?;
-    let bridge = Bridge::start(1).map_err(failed)?;
+    let scratch = tempfile::tempdir()?;
+    let bridge = Bridge::start(1)?;
     let specs = super::backend::connect::parse_backends(urls, &[])?;
     let mut existing: Vec<(String, VolumeSummary)> = Vec::new();
     let keys = KeyStore::of_volume(scratch.path());
@@ -279,21 +279,21 @@ pub fn complete_folder(
     if let Err(error) = losses.search_nodes(&|| false) {
         tracing::warn!(%error, "cannot look for the files that have no copy; the mount retries");
     }
-    let incomplete_snapshots = losses.incomplete_snapshots().map_err(failed)?.names();
+    let incomplete_snapshots = losses.incomplete_snapshots()?.names();
 
     // Queue the replication that the files' policies require.
-    volume.vfs.converge_recovered(recovered.ruled).map_err(failed)?;
+    volume.vfs.converge_recovered(recovered.ruled)?;
     failpoint::reach("recover.replanned");
     // The recovery's own changes must not cause a conflict if the original volume advances.
-    volume.checkpointer.checkpoint_as(Version::of(manifest)).map_err(failed)?;
+    volume.checkpointer.checkpoint_as(Version::of(manifest))?;
     let conflicts = volume.checkpointer.conflicts().len();
     let completed = CompletedFolder { conflicts, incomplete_snapshots };
 
     if let Err(error) = sealed {
         // Stop without the final commit of `close`. The changes stay in the journal.
         tracing::warn!(%error, "cannot seal every file from the journal; the mount retries");
-        volume.namespace.journal.note_covered(&Version::of(manifest)).map_err(failed)?;
-        volume.namespace.engine().persist().map_err(failed)?;
+        volume.namespace.journal.note_covered(&Version::of(manifest))?;
+        volume.namespace.engine().persist()?;
         volume.vfs.stop_committer();
         volume.stop();
         return Ok(completed);
@@ -363,7 +363,7 @@ impl Discovered {
             explained.unwrap_or_else(|| failed(error.to_string())).caused_by(error)
         })?;
 
-        let bridge = Bridge::start(2).map_err(failed)?;
+        let bridge = Bridge::start(2)?;
         let source = RecoverSource { backend, volume: options.volume_id };
         let volume = choose_volume(&source, &bridge)
             .map_err(|error| cannot_choose_volume(error, &source, &options.from, &bridge))?;
@@ -501,27 +501,25 @@ fn load_volume(
     let Identified { backends, survey } =
         discovered.identify(&options.from, loaded.recovered.backends.clone())?;
     let markers = discovered.saved.as_ref().map(|saved| saved.markers.clone()).unwrap_or_default();
-    backends.forget_aliases(&namespace).map_err(failed)?;
+    backends.forget_aliases(&namespace)?;
 
     // Roll back the files whose data reached no backend, and list every loss.
     let lost_changes = loaded.lost_changes.clone();
     let lost_creations = loaded.lost_creations.clone();
     let has_lost_checkpoint = loaded.has_lost_checkpoint;
     let mut losses = LossList::of_volume(dir);
-    let (recovered, rolled_back) =
-        loaded.check_into(&namespace, &survey, &mut losses).map_err(failed)?;
+    let (recovered, rolled_back) = loaded.check_into(&namespace, &survey, &mut losses)?;
     unfinished::remove_other_downloads(&checkpoints, &recovered.manifest)?;
 
     let lost_changes = match lost_changes {
-        Some(inodes) => Some(
-            files_with_lost_changes(&namespace, &inodes, &lost_creations, &mut losses)
-                .map_err(failed)?,
-        ),
+        Some(inodes) => {
+            Some(files_with_lost_changes(&namespace, &inodes, &lost_creations, &mut losses)?)
+        }
         None => None,
     };
     let removed_files = remove_missing_files(&namespace, &recovered.unsent)?;
-    let unchecked_files = check_blocks(&namespace, &survey).map_err(failed)?;
-    backends.distrust_moved(&namespace, SystemClock.now()).map_err(failed)?;
+    let unchecked_files = check_blocks(&namespace, &survey)?;
+    backends.distrust_moved(&namespace, SystemClock.now())?;
     note_backends(&namespace, &backends.specs, &survey, &recovered.manifest, &markers)?;
 
     restore_event_log(dir, &discovered, &recovered, &namespace, &survey.bridge)?;
@@ -540,22 +538,21 @@ fn load_volume(
     }
 
     // If there are gaps, find the last restore point that has none.
-    let wholeness = whole::examine(&namespace, &reachable, gaps, wanted).map_err(failed)?;
-    namespace.holdings.save_coverage().map_err(failed)?;
-    namespace.engine().persist().map_err(failed)?;
+    let wholeness = whole::examine(&namespace, &reachable, gaps, wanted)?;
+    namespace.holdings.save_coverage()?;
+    namespace.engine().persist()?;
 
     let mut unreachable = backends.specs.clone();
     unreachable.retain(|spec| !reachable.contains(&spec.id));
 
-    let awaits_backends =
-        !unreachable.is_empty() || PendingRollback::exists(&namespace).map_err(failed)?;
+    let awaits_backends = !unreachable.is_empty() || PendingRollback::exists(&namespace)?;
 
-    let Totals { files, bytes } = Totals::of(&namespace).map_err(failed)?;
-    let root = namespace.inode(Ino::ROOT).map_err(failed)?;
+    let Totals { files, bytes } = Totals::of(&namespace)?;
+    let root = namespace.inode(Ino::ROOT)?;
     let recovery = Recovery {
         files,
         bytes,
-        stored_bytes: fit::stored_bytes(&namespace).map_err(failed)?,
+        stored_bytes: fit::stored_bytes(&namespace)?,
         space_notice: None,
         recovered,
         unreadable,
@@ -585,7 +582,7 @@ fn remove_missing_files(namespace: &Namespace, unsent: &Unsent) -> Result<u64> {
         return Ok(0);
     }
     // A new folder has no cached blocks.
-    let removed = remove_unsent(namespace, |_| Ok(false), SystemClock.now()).map_err(failed)?;
+    let removed = remove_unsent(namespace, |_| Ok(false), SystemClock.now())?;
     Ok(removed.count)
 }
 
@@ -606,12 +603,11 @@ fn restore_event_log(
         (&checkpoints, &events),
         namespace,
         bridge,
-    )
-    .map_err(failed)?;
+    )?;
 
     let backend = discovered.named.id.as_str();
     let event = EventRecord::new(SystemClock.now(), EventKind::Recover, backend);
-    namespace.append_event(&event.detail(recovered.to_string())).map_err(failed)?;
+    namespace.append_event(&event.detail(recovered.to_string()))?;
     Ok(())
 }
 
@@ -622,10 +618,10 @@ fn find_unreadable(
     reachable: &BTreeSet<BackendId>,
     mut losses: LossList,
 ) -> Result<Unreadable> {
-    let patches = SavedPatches::open(checkpoints).map_err(failed)?;
-    let awaiting = patches.awaiting_files(&namespace.chains).map_err(failed)?;
-    let files = unreadable(namespace, reachable, &awaiting, &mut losses).map_err(failed)?;
-    losses.finish().map_err(failed)?;
+    let patches = SavedPatches::open(checkpoints)?;
+    let awaiting = patches.awaiting_files(&namespace.chains)?;
+    let files = unreadable(namespace, reachable, &awaiting, &mut losses)?;
+    losses.finish()?;
     Ok(files)
 }
 

@@ -101,11 +101,11 @@ impl Spool {
 impl Volume {
     /// Removes the leftovers of interrupted exports and imports.
     pub(crate) fn clear_spool(&self) -> Result<()> {
-        let Some(entries) = if_exists(fs::read_dir(spool_root(&self.dir))).map_err(failed)? else {
+        let Some(entries) = if_exists(fs::read_dir(spool_root(&self.dir)))? else {
             return Ok(());
         };
         for entry in entries {
-            let path = entry.map_err(failed)?.path();
+            let path = entry?.path();
             if let Some(target) = read_target(&path)? {
                 tracing::info!(
                     name = target.name,
@@ -114,7 +114,7 @@ impl Volume {
                 let name = Name::new(target.name.into_bytes()).map_err(failed)?;
                 self.remove_import(Ino(target.parent), &name)?;
             }
-            fs::remove_dir_all(&path).map_err(failed)?;
+            fs::remove_dir_all(&path)?;
         }
 
         Ok(())
@@ -144,7 +144,7 @@ impl Volume {
 
         let mut stack = vec![PendingRemoval { parent, name: name.clone(), ino: top }];
         while let Some(PendingRemoval { parent, name, ino }) = stack.pop() {
-            let page = self.namespace.read_directory(ino, 0, PAGE_ENTRIES).map_err(failed)?;
+            let page = self.namespace.read_directory(ino, 0, PAGE_ENTRIES)?;
             if page.entries.is_empty() {
                 self.vfs.remove_unannounced(parent, &name, checks).map_err(fs_error)?;
                 continue;
@@ -173,7 +173,7 @@ fn read_target(folder: &Path) -> Result<Option<ImportTarget>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         // A stray file in the spool folder does not belong to an import.
         Err(error) if error.kind() == io::ErrorKind::NotADirectory => return Ok(None),
-        text => text.map_err(failed)?,
+        text => text?,
     };
 
     match serde_json::from_slice::<ImportTarget>(&text) {

@@ -222,8 +222,7 @@ impl Startup<'_> {
         }
 
         let slow = survey.backends.len() < reachable.len();
-        let conflicts =
-            Conflicts::open(&Conflicts::folder(&checkpoints), &history).map_err(failed)?;
+        let conflicts = Conflicts::open(&Conflicts::folder(&checkpoints), &history)?;
         let is_staged = self.stage_rebuild(&namespace, &history, &conflicts, &mut survey)?;
         if is_staged {
             // Close the old metadata, install the staged one in its place, and open that.
@@ -232,8 +231,7 @@ impl Startup<'_> {
             namespace = self.open_namespace()?;
             backends = self.attach_backends(&namespace)?;
         } else {
-            self.fetch_patches(&namespace, &history, &mut survey, backends.len())
-                .map_err(failed)?;
+            self.fetch_patches(&namespace, &history, &mut survey, backends.len())?;
             session.has_unread_journal =
                 !self.fetch_staged_patches(&namespace, &history, backends.len(), || survey)?;
         }
@@ -259,8 +257,7 @@ impl Startup<'_> {
 
         // The tree of a cluster's node is in use, so only a follower's updates may replace it.
         if self.options.node.is_some() {
-            if relation_to_backends(namespace, history, survey).map_err(failed)? != Relation::Known
-            {
+            if relation_to_backends(namespace, history, survey)? != Relation::Known {
                 return Err(busy(
                     "the backends have newer changes, which this node must load first",
                 ));
@@ -321,7 +318,7 @@ impl Startup<'_> {
         } else {
             let checkpoints = self.dir.join("checkpoints");
             let opened = Follower::open(Arc::clone(&namespace), self.identity.id, &checkpoints);
-            Arc::new(opened.map_err(failed)?)
+            Arc::new(opened?)
         };
 
         let mut session = self.new_session(config, &namespace)?;
@@ -383,7 +380,7 @@ impl Startup<'_> {
         }
 
         // Blocks that this folder marked for deletion in an earlier term get a new grace period.
-        rebuild::remove_all(&self.dir.join("collect")).map_err(failed)?;
+        rebuild::remove_all(&self.dir.join("collect"))?;
 
         // If the previous writer waited for the in-sync set, it has never acknowledged data that
         // only the absent voters have, so that data may be rolled back.
@@ -394,8 +391,7 @@ impl Startup<'_> {
             _ => None,
         };
         let surveyed_all = ids.len() == specs.len();
-        let rolled_back =
-            follower.promote(&survey, surveyed_all, absent_voters.as_deref()).map_err(failed)?;
+        let rolled_back = follower.promote(&survey, surveyed_all, absent_voters.as_deref())?;
 
         let unsent = rolled_back.unsent;
         if rolled_back.has_undone_acknowledged {
@@ -405,8 +401,7 @@ impl Startup<'_> {
                 &survey,
                 &unsent,
                 rolled_back.has_undone_acknowledged,
-            )
-            .map_err(failed)?;
+            )?;
         }
 
         self.report_lost_changes(&unsent);
@@ -446,8 +441,8 @@ impl Startup<'_> {
         let epoch = self.options.node.as_ref().and_then(|node| node.epoch);
         let ownership = Ownership::new(self.identity.id, description, recheck, take_over);
         Ok(Session {
-            ownership: Arc::new(ownership.map_err(failed)?.elected(epoch)),
-            previous: namespace.notes.read(&Note::LastSession).map_err(failed)?,
+            ownership: Arc::new(ownership?.elected(epoch)),
+            previous: namespace.notes.read(&Note::LastSession)?,
             recheck,
             floor: 0,
             has_unread_journal: false,
@@ -477,7 +472,7 @@ impl Startup<'_> {
     fn attach_backends(&self, namespace: &Namespace) -> Result<Vec<Attached>> {
         let config = Settings::load(self.dir).map_err(usage)?;
         let load_records = || -> Result<BTreeMap<BackendId, BackendRecord>> {
-            Ok(namespace.backend_records().map_err(failed)?.into_iter().collect())
+            Ok(namespace.backend_records()?.into_iter().collect())
         };
         let stored_records = load_records()?;
         let deadline = Duration::from_secs(config.replication.call_deadline_s);
@@ -509,7 +504,7 @@ impl Startup<'_> {
             )?;
 
             let opened = opened.map(|backend| wrap::for_spec(backend, deadline, spec));
-            let expected = BackendNote::load(namespace, &spec.id).map_err(failed)?.marker;
+            let expected = BackendNote::load(namespace, &spec.id)?.marker;
             let actual = opened.as_ref().ok().and_then(|backend| backend.id());
             let marker = match expected {
                 None => MarkerCheck::NotCompared,
@@ -615,7 +610,7 @@ impl Startup<'_> {
 
         let mut own_sessions: Vec<String> = session.previous.iter().cloned().collect();
         for surveyed in &survey.backends {
-            own_sessions.extend(BackendNote::load(namespace, &surveyed.id).map_err(failed)?.claim);
+            own_sessions.extend(BackendNote::load(namespace, &surveyed.id)?.claim);
         }
 
         // The user is told only once, however many backends have an owner to wait for.
@@ -691,7 +686,7 @@ impl Startup<'_> {
         if self.options.handover().is_some() || staged.iter().all(is_intact) {
             return Ok(true);
         }
-        if checkpoints.join(PATCH_FILE).try_exists().map_err(failed)? {
+        if checkpoints.join(PATCH_FILE).try_exists()? {
             return Ok(false);
         }
 
@@ -725,8 +720,8 @@ impl Startup<'_> {
 
         let journal = survey.read_journal();
         for head in survey.heads() {
-            let head = head.with_journal(&journal.copy).map_err(failed)?;
-            let relation = history.relation_to(&head.manifest, namespace).map_err(failed)?;
+            let head = head.with_journal(&journal.copy)?;
+            let relation = history.relation_to(&head.manifest, namespace)?;
             if relation != Relation::Ahead || conflicts.contain(&head.manifest) {
                 continue;
             }
@@ -744,7 +739,7 @@ impl Startup<'_> {
                 }
                 Outcome::Refused(reason) => {
                     (self.options.notify)(&format!("cannot load the newer checkpoint: {reason}"));
-                    conflicts.add(&head, &survey.sources_of(&head)).map_err(failed)?;
+                    conflicts.add(&head, &survey.sources_of(&head))?;
                 }
             }
         }

@@ -57,7 +57,7 @@ pub fn adopt(volume: &Volume, folder: &Path, progress: Progress<'_>) -> Result<M
         Ledger::delete(&volume.dir)?;
         Transition::Adopting.begin(&volume.dir, folder)?;
     }
-    volume.namespace.facts.note_adoption().map_err(failed)?;
+    volume.namespace.facts.note_adoption()?;
 
     // The directories above a new volume must be durable too.
     Folder::open(&volume.dir).and_then(|dir| dir.sync()).map_err(cannot("sync", &volume.dir))?;
@@ -284,7 +284,7 @@ impl<'a> Adoption<'a> {
                 Some(original) => Attributes { flags: 0, ..original },
                 // The directory has just vanished. Its copy borrows the root's attributes, and is
                 // removed at the end.
-                None => Attributes::of_inode(vfs, Ino::ROOT).map_err(failed)?,
+                None => Attributes::of_inode(vfs, Ino::ROOT)?,
             };
 
         let mut ino = Ino::ROOT;
@@ -440,9 +440,7 @@ impl<'a> Adoption<'a> {
                 let mut roots = Vec::new();
                 for item in items {
                     if let Some(copy) = self.originals.copy_of(item)? {
-                        roots.extend(
-                            volume.namespace.inode(copy).map_err(failed)?.protected_content(),
-                        );
+                        roots.extend(volume.namespace.inode(copy)?.protected_content());
                     }
                 }
 
@@ -472,7 +470,7 @@ impl<'a> Adoption<'a> {
         }
 
         // An unmounted cache has no eviction thread, so evict here until nothing more can go.
-        while self.volume.evictor.pass().map_err(failed)?.is_some_and(|evicted| evicted.more) {}
+        while self.volume.evictor.pass()?.is_some_and(|evicted| evicted.more) {}
         Ok(())
     }
 
@@ -500,16 +498,16 @@ impl<'a> Adoption<'a> {
     fn discard_if_empty(&self, row: &DirectoryRow, ino: Ino) -> Result<()> {
         let Some(parent) = row.parent else { return Ok(()) };
         let Some(name) = row.path.file_name() else { return Ok(()) };
-        let entry = lookup_in_volume(self.volume, parent, name).map_err(failed)?;
+        let entry = lookup_in_volume(self.volume, parent, name)?;
         if entry.is_none_or(|entry| entry.ino != ino)
-            || self.volume.namespace.inode(ino).map_err(failed)?.entries > 0
+            || self.volume.namespace.inode(ino)?.entries > 0
         {
             return Ok(());
         }
 
         self.ledger.forget_directory(row.id)?;
         self.ledger.commit()?;
-        let name = volume_name(name).map_err(failed)?;
+        let name = volume_name(name)?;
         self.volume.vfs.remove_directory(parent, &name).map_err(failed)
     }
 
@@ -520,7 +518,7 @@ impl<'a> Adoption<'a> {
         self.finish_directories()?;
         let holder = wait_for_checkpoint(self.volume)?;
         // Verify every block of that backend's checkpoint.
-        self.volume.checkpointer.verify_and_repair(&holder).map_err(failed)?;
+        self.volume.checkpointer.verify_and_repair(&holder)?;
         self.originals.remove_directories()
     }
 }

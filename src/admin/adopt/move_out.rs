@@ -77,7 +77,7 @@ pub fn prepare(volume: &Volume, folder: &Path, force: bool, progress: Progress<'
         super::move_in::abandon(volume, &opened)?;
     }
 
-    volume.vfs.commit_all().map_err(failed)?;
+    volume.vfs.commit_all()?;
     Ledger::delete(&volume.dir)?;
     let ledger = Ledger::open(&volume.dir)?;
     let needs = list_tree(volume, &ledger)?;
@@ -141,7 +141,7 @@ fn list_tree(volume: &Volume, ledger: &Ledger) -> Result<DiskNeeds> {
         let Some(ino) = row.ino else { return Ok(()) };
         let mut after = 0;
         loop {
-            let page = volume.namespace.read_directory(ino, after, PAGE_ENTRIES).map_err(failed)?;
+            let page = volume.namespace.read_directory(ino, after, PAGE_ENTRIES)?;
             for (name, entry) in &page.entries {
                 let name = OsStr::from_bytes(name.as_bytes());
                 after = entry.cookie;
@@ -177,7 +177,7 @@ fn list_entry(
         return Ok(());
     }
 
-    let record = volume.namespace.inode(entry.ino).map_err(failed)?;
+    let record = volume.namespace.inode(entry.ino)?;
     let bytes = record.size.saturating_sub(record.holes);
     let Ino(inode) = entry.ino;
     ledger.add_link(parent.id, name, Some(inode), bytes)?;
@@ -203,7 +203,7 @@ fn check_space(volume: &Volume, folder: &Path, bytes: u64, needs: &DiskNeeds) ->
     let device = |path: &Path| fs::metadata(path).map(|metadata| metadata.dev());
     let folder_device = device(folder).map_err(cannot("examine", folder));
     let volume_device = device(&volume.dir).map_err(cannot("examine", &volume.dir));
-    let stored = volume.store.usage().map_err(failed)?.used_bytes;
+    let stored = volume.store.usage()?.used_bytes;
     let freed = if folder_device? == volume_device? { stored } else { 0 };
 
     // A file's blocks are freed only after it is written, so the largest file exists twice.
@@ -236,7 +236,7 @@ fn check_space_to_undo(volume: &Volume, folder: &Path) -> Result<()> {
 fn content_roots(volume: &Volume, items: &[Item]) -> Result<Vec<Cid>> {
     let mut roots = Vec::new();
     for item in items {
-        let record = volume.namespace.inode(item.inode().map_err(failed)?).map_err(failed)?;
+        let record = volume.namespace.inode(item.inode()?)?;
         roots.extend(record.protected_content());
     }
     Ok(roots)

@@ -15,7 +15,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use cairnfs_base::runtime::{Directory, failpoint};
-use cairnfs_base::types::error::{Result, failed};
+use cairnfs_base::types::error::Result;
 use cairnfs_base::types::{Ino, Name, Suggestion};
 use cairnfs_metadata::{DentryRecord, MetadataError};
 use cairnfs_volume::Volume;
@@ -148,7 +148,7 @@ impl Originals<'_> {
     /// Returns whether an item's original and copy both exist, with the same attributes.
     fn is_copy_current(&self, item: &Item) -> Result<bool> {
         let Some(copy) = self.copy_of(item)? else { return Ok(false) };
-        let expected = Attributes::of_inode(&self.volume.vfs, copy).map_err(failed)?;
+        let expected = Attributes::of_inode(&self.volume.vfs, copy)?;
         let Link { directory, name, .. } = item.first();
         let found = self
             .with_directory("read", directory, |parent| Attributes::of_plain(&parent.join(name)))?;
@@ -240,7 +240,7 @@ impl Originals<'_> {
         // still has them.
         let Some(copy) = self.copy_of(item)? else { return Ok(()) };
         let Some(RestoredPath { directory, name }) = returned else { return Ok(()) };
-        let flags = inode_flags(&self.volume.vfs, copy).map_err(failed)?;
+        let flags = inode_flags(&self.volume.vfs, copy)?;
         let restored = if_present(set_flags(&directory.entry(name), flags));
         self.add_error_context("restore the flags of", item.first(), restored).map(drop)
     }
@@ -294,7 +294,7 @@ impl Originals<'_> {
             self.remove_unchanged(names, &is_unchanged_by_name, &aside, state)?;
         }
 
-        self.volume.vfs.commit_all().map_err(failed)?;
+        self.volume.vfs.commit_all()?;
         self.folder.sync().map_err(cannot("sync", &self.folder.path))?;
         failpoint::reach("adopt.removed");
         self.ledger.commit()

@@ -8,7 +8,7 @@ use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
 use cairnfs_base::content::inline_block;
-use cairnfs_base::types::error::{Error, ErrorCode, Result, failed};
+use cairnfs_base::types::error::{Error, ErrorCode, Result};
 use cairnfs_base::types::{BackendId, Cid, Timestamp};
 use cairnfs_metadata::CopyRecord;
 use cairnfs_replication::machine::{Job, Locations, Standing};
@@ -64,7 +64,7 @@ impl PendingContent {
         volume: &Volume,
         locations: &Locations,
     ) -> Result<bool> {
-        let Some(record) = volume.namespace.content(&self.root).map_err(failed)? else {
+        let Some(record) = volume.namespace.content(&self.root)? else {
             return Ok(false);
         };
 
@@ -108,7 +108,7 @@ pub(super) fn wait_for_verified_contents(volume: &Volume, roots: &[Cid]) -> Resu
     let stored: HashSet<Cid> =
         roots.iter().filter(|root| inline_block(root).is_none()).copied().collect();
     let now = volume.clock.now();
-    let confirmed = volume.evictor.on_backends(&stored).map_err(failed)?;
+    let confirmed = volume.evictor.on_backends(&stored)?;
     let new_pending = |root: Cid| PendingContent {
         root,
         absent_at: (!confirmed.contains(&root)).then_some(now),
@@ -154,9 +154,9 @@ pub(super) fn wait_for_verified_contents(volume: &Volume, roots: &[Cid]) -> Resu
 /// backend.
 pub(super) fn wait_for_checkpoint(volume: &Volume) -> Result<BackendId> {
     let checkpointer = &volume.checkpointer;
-    let sequence = checkpointer.write_local().map_err(failed)?;
+    let sequence = checkpointer.write_local()?;
     let policy = Policy { level: Level::All, ..Policy::default() };
-    checkpointer.acknowledge(&policy).map_err(failed)?;
+    checkpointer.acknowledge(&policy)?;
     let locations = volume.replicator.machine().locations();
     let has_checkpoint = |id: &&BackendId| {
         can_protect(&locations, id) && checkpointer.sequence_held_by(id) >= sequence

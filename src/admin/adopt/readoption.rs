@@ -36,12 +36,12 @@ fn nanoseconds(time: Timestamp) -> u64 {
 
 /// Returns the latest ctime in the volume. Every change of a name, a file or an attribute sets one.
 fn last_change_ns(volume: &Volume) -> Result<u64> {
-    let mut last = volume.namespace.inode(Ino::ROOT).map_err(failed)?.ctime;
+    let mut last = volume.namespace.inode(Ino::ROOT)?.ctime;
     let walked = volume.namespace.each_name(Ino::ROOT, &mut |_, _, entry| {
         last = last.max(volume.namespace.inode(entry.ino)?.ctime);
         Ok(ControlFlow::Continue(()))
     });
-    walked.map_err(failed)?;
+    walked?;
     Ok(nanoseconds(last))
 }
 
@@ -71,7 +71,7 @@ pub(super) fn record_departure(volume: &Volume, folder: &Path) -> Result<()> {
 /// Returns whether the volume has left `folder`, and has not changed since.
 fn is_superseded(volume: &Volume, folder: &Path) -> Result<bool> {
     let local_leave_time = Transition::time_of_leave(&volume.dir);
-    let left_at_ns = if let Some(record) = volume.namespace.facts.departure().map_err(failed)? {
+    let left_at_ns = if let Some(record) = volume.namespace.facts.departure()? {
         // The record is written before `cairn leave` moves any file, so it does not show that the
         // leave finished. The machine that left has its own note of that. A recovered volume has
         // none, and takes files in the folder as the evidence: a leave that never began put none
@@ -116,8 +116,7 @@ fn for_each_difference(
         let plain = folder.directory(&directory).map_err(cannot("open", &display_path))?;
         let mut after = 0;
         loop {
-            let page =
-                volume.namespace.read_directory(parent, after, PAGE_ENTRIES).map_err(failed)?;
+            let page = volume.namespace.read_directory(parent, after, PAGE_ENTRIES)?;
             for (name, entry) in &page.entries {
                 after = entry.cookie;
                 let plain_name = OsStr::from_bytes(name.as_bytes());
@@ -176,8 +175,8 @@ pub(super) fn take_snapshot(volume: &Volume) -> Result<String> {
     let now = volume.clock.now();
     let name =
         format!("adopt-{}", humantime::format_rfc3339_millis(now.to_system())).replace(':', "");
-    let snapshot = volume_name(name.as_ref()).map_err(failed)?;
-    volume.vfs.create_snapshot(&snapshot, Ino::ROOT, &mut |_| Ok(())).map_err(failed)?;
+    let snapshot = volume_name(name.as_ref())?;
+    volume.vfs.create_snapshot(&snapshot, Ino::ROOT, &mut |_| Ok(()))?;
     Ok(name)
 }
 
@@ -206,8 +205,8 @@ pub(super) fn clear_superseded_files(volume: &Volume, folder: &Folder) -> Result
     // Forget that the volume has left the folder. The choice between replacing and merging then
     // holds for the rest of this adoption, whose own changes must not reverse it.
     Transition::forget_leave(&volume.dir)?;
-    volume.namespace.facts.note_departure(None).map_err(failed)?;
-    volume.vfs.commit_all().map_err(failed)?;
+    volume.namespace.facts.note_departure(None)?;
+    volume.vfs.commit_all()?;
     Ok(is_replacing)
 }
 

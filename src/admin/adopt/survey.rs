@@ -65,7 +65,7 @@ impl Survey {
         ledger: &Ledger,
         progress: Progress<'_>,
     ) -> Result<Self> {
-        let mounts = Mount::all().map_err(failed)?.into_iter().map(|mount| mount.point);
+        let mounts = Mount::all()?.into_iter().map(|mount| mount.point);
         let mut walk = Walk {
             folder,
             ledger,

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use cairnfs_base::types::error::{Error, ErrorCode, Result, busy, failed};
+use cairnfs_base::types::error::{Error, ErrorCode, Result, busy};
 use cairnfs_base::types::{BackendId, ByteSize, Cid, counted};
 use cairnfs_metadata::{ContentRecord, EventKind};
 use cairnfs_replication::machine::{Content, Job, Locations, Plan, forecast, pause_after_count};
@@ -59,7 +59,7 @@ fn preview(volume: &Volume, id: &BackendId, progress: Progress<'_>) -> Result<Dr
     let mut after = None;
     let total = Some(replica_count(volume, id));
     loop {
-        let page = volume.namespace.contents_page(after.as_ref(), PINS_PER_PAGE).map_err(failed)?;
+        let page = volume.namespace.contents_page(after.as_ref(), PINS_PER_PAGE)?;
         let Some((last, _)) = page.last() else { break };
         after = Some(*last);
         for (root, record) in &page {
@@ -146,7 +146,7 @@ impl PreviewTally {
     }
 
     fn into_preview(self, volume: &Volume) -> Result<DrainPreview> {
-        let paths = volume.paths.paths(self.blocked_examples).map_err(failed)?;
+        let paths = volume.paths.paths(self.blocked_examples)?;
         let mut blocked_paths: Vec<String> = paths.into_values().collect();
         blocked_paths.sort_unstable();
         let destinations = self.destinations.into_values().collect();
@@ -200,9 +200,9 @@ pub fn set_draining(
         backends.set_draining(&id, !stop);
         backends.get(&id).map(|member| member.record.clone())
     };
-    volume.namespace.set_backend_record(&id, record.as_ref()).map_err(failed)?;
-    volume.namespace.facts.note_draining(&id, !stop).map_err(failed)?;
-    volume.namespace.engine().persist().map_err(failed)?;
+    volume.namespace.set_backend_record(&id, record.as_ref())?;
+    volume.namespace.facts.note_draining(&id, !stop)?;
+    volume.namespace.engine().persist()?;
 
     let detail = if stop { "drain stopped; the backend is in use again" } else { "" };
     record_event(volume, EventKind::BackendDraining, id.as_str(), detail);
@@ -242,7 +242,7 @@ fn move_earlier_versions(volume: &Volume, id: &BackendId, progress: Progress<'_>
         progress(ProgressReport { what, done: 0, total: None });
     })?;
 
-    let Some(left) = describe_exclusive_versions(left.map_err(failed)?) else { return Ok(()) };
+    let Some(left) = describe_exclusive_versions(left?) else { return Ok(()) };
     let text = format!(
         "{id} still has {left}; the drain continues once it is reachable and another location has \
          room, and `cairn backend remove {id} --force` abandons them"
@@ -257,7 +257,7 @@ fn replica_count(volume: &Volume, id: &BackendId) -> u64 {
 /// Returns the number of replicas on a draining backend that other locations do not make up for
 /// yet. Those that are stale or on a dead disk are never released, so they stay on record.
 fn replicas_to_move(volume: &Volume, id: &BackendId) -> Result<u64> {
-    let dependents = volume.replicator.machine().dependents_of(id, None).map_err(failed)?;
+    let dependents = volume.replicator.machine().dependents_of(id, None)?;
     Ok(dependents.contents)
 }
 
@@ -302,8 +302,8 @@ fn wait_until_empty(
 
 /// Returns the first queue error of a pin on the backend, formatted as a message suffix.
 fn stall_reason(volume: &Volume, id: &BackendId) -> Result<String> {
-    for (root, row) in volume.namespace.queue_page(None, MAX_SEARCHED_QUEUE_ROWS).map_err(failed)? {
-        let record = volume.namespace.content(&root).map_err(failed)?;
+    for (root, row) in volume.namespace.queue_page(None, MAX_SEARCHED_QUEUE_ROWS)? {
+        let record = volume.namespace.content(&root)?;
         let mut copies = record.iter().flat_map(|record| &record.copies);
         if !row.last_error.is_empty() && copies.any(|copy| copy.backend == *id) {
             return Ok(format!(" ({})", row.last_error));

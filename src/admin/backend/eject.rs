@@ -218,7 +218,7 @@ impl Ejector<'_> {
 
         for _ in 0..MAX_PASSES {
             let changes_before = volume.vfs.changes();
-            volume.vfs.commit_all().map_err(failed)?;
+            volume.vfs.commit_all()?;
             self.copy_files(progress)?;
             // Record that the disk has all the data of the present state.
             volume.advance_whole_points();
@@ -238,7 +238,7 @@ impl Ejector<'_> {
         let mut progressed_at = Instant::now();
         while !catch_up.is_finished() {
             let before = catch_up.done;
-            catch_up.step().map_err(failed)?;
+            catch_up.step()?;
             self.require_reachable()?;
             if catch_up.done > before || !volume.replicator.is_idle() {
                 progressed_at = Instant::now();
@@ -287,10 +287,10 @@ impl Ejector<'_> {
         // that a recovery no longer needs now. If that happened after the checkpoint, the disk
         // would miss the resulting change to the metadata.
         let chains = self.volume.namespace.chains.all();
-        self.volume.vfs.release_chains(chains, ReleaseCause::Acknowledgement).map_err(failed)?;
+        self.volume.vfs.release_chains(chains, ReleaseCause::Acknowledgement)?;
 
         let checkpointer = &self.volume.checkpointer;
-        let sequence = checkpointer.write_local().map_err(failed)?;
+        let sequence = checkpointer.write_local()?;
         let mut progressed_at = Instant::now();
         while checkpointer.sequence_held_by(self.id) < sequence {
             self.require_reachable()?;
@@ -321,7 +321,7 @@ impl Ejector<'_> {
         // The path of a disk that has failed cannot be resolved.
         let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
         let start = Instant::now();
-        while has_open_files(&path).map_err(failed)? {
+        while has_open_files(&path)? {
             if start.elapsed() >= STALL_TIMEOUT {
                 return Err(busy(format!(
                     "a call to backend \"{id}\" has not returned; check whether its disk is hung"

@@ -114,8 +114,7 @@ impl Scope {
 
         let mut after = None;
         loop {
-            let page =
-                volume.namespace.contents_page(after.as_ref(), PINS_PER_PAGE).map_err(failed)?;
+            let page = volume.namespace.contents_page(after.as_ref(), PINS_PER_PAGE)?;
             let Some((last, _)) = page.last() else { return Ok(()) };
             after = Some(*last);
 
@@ -147,7 +146,7 @@ fn for_each_page_below(
             return Ok(ControlFlow::Continue(()));
         }
         if let Some(id) = backend {
-            let record = volume.namespace.content(&root).map_err(failed)?;
+            let record = volume.namespace.content(&root)?;
             let mut copies = record.iter().flat_map(|record| &record.copies);
             if !copies.any(|copy| copy.backend == *id) {
                 return Ok(ControlFlow::Continue(()));
@@ -177,7 +176,7 @@ impl Operation for Heal {
 
         refresh_backends(volume);
         if self.off_machine {
-            volume.replicator.machine().start_off_machine_copies().map_err(failed)?;
+            volume.replicator.machine().start_off_machine_copies()?;
         }
         volume.replicator.rescan_all();
         let wait = self.wait.then(|| Interruption::of_client(volume, client));
@@ -198,7 +197,7 @@ fn deferred_pins(volume: &Volume, scope: &Scope) -> Result<Option<BlockedPins>> 
     let mut contents = 0;
     scope.for_each_page(volume, &mut |roots| {
         for root in roots {
-            let Some(record) = volume.namespace.content(root).map_err(failed)? else { continue };
+            let Some(record) = volume.namespace.content(root)? else { continue };
             let policy = machine.policy_of(&record);
             let is_deferred = locations.has_off_machine_destination(&policy)
                 && !locations.places_off_machine(&record, &policy);
@@ -295,7 +294,7 @@ fn withheld_cause(volume: &Volume, scope: &Scope) -> Result<Option<Withheld>> {
     let mut cause = None;
     scope.for_each_page(volume, &mut |roots| {
         for root in roots {
-            let Some(record) = volume.namespace.content(root).map_err(failed)? else { continue };
+            let Some(record) = volume.namespace.content(root)? else { continue };
             if cause.is_some() || !matches!(record.pin, PinState::BelowMin | PinState::BelowTarget)
             {
                 continue;
@@ -325,7 +324,7 @@ fn build_report(
     let below_min = if waited { latest.below_min } else { latest.stays_below_min() };
     let examples =
         latest.stuck.values().flat_map(|stuck| stuck.first.iter().take(MAX_LISTED_PATHS));
-    let paths = volume.paths.paths(examples.copied()).map_err(failed)?;
+    let paths = volume.paths.paths(examples.copied())?;
     let blocked: Vec<BlockedPins> = latest
         .stuck
         .iter()
@@ -431,7 +430,7 @@ impl Operation for RecoverBackend {
         let id = known_backend(volume, &self.id)?;
         reconnect(volume, &id)?;
 
-        let mut verification = volume.replicator.verification_counts(&id).map_err(failed)?;
+        let mut verification = volume.replicator.verification_counts(&id)?;
         let interruption = Interruption::of_client(volume, client);
         if self.wait {
             verification = wait_until_verified(volume, &id, verification, &interruption, progress)?;
@@ -482,7 +481,7 @@ fn wait_until_verified(
             return Err(unverified_error(id, verification.waiting, reason));
         }
 
-        verification = volume.replicator.verification_counts(id).map_err(failed)?;
+        verification = volume.replicator.verification_counts(id)?;
         if verification != before {
             progressed_at = Instant::now();
         }
@@ -533,7 +532,7 @@ impl Operation for SetReadOnly {
             require_writable_url(volume, spec)?;
         }
 
-        volume.replicator.set_read_only(&id, !off).map_err(failed)?;
+        volume.replicator.set_read_only(&id, !off)?;
         let detail = if off { "writable again" } else { "set manually" };
         let kind = if off { EventKind::BackendBack } else { EventKind::BackendReadOnly };
         record_event(volume, kind, id.as_str(), detail);

@@ -9,7 +9,7 @@ use std::ops::ControlFlow;
 use std::time::Duration;
 
 use cairnfs_backends::Micros;
-use cairnfs_base::types::error::{Result, busy, failed};
+use cairnfs_base::types::error::{Result, busy};
 use cairnfs_base::types::{BackendId, Cid, Ino};
 use cairnfs_metadata::ContentRecord;
 use cairnfs_replication::loss::{Harm, Healed, Loss, Pace, Tally};
@@ -55,8 +55,7 @@ impl Operation for SimulateLoss {
         let mut after = None;
         let total = volume.namespace.stats().pins;
         loop {
-            let page =
-                volume.namespace.contents_page(after.as_ref(), PINS_PER_PAGE).map_err(failed)?;
+            let page = volume.namespace.contents_page(after.as_ref(), PINS_PER_PAGE)?;
             let Some((last, _)) = page.last() else { break };
             after = Some(*last);
             for (root, record) in page.iter().filter(|(_, record)| record.is_pin()) {
@@ -76,8 +75,7 @@ impl Operation for SimulateLoss {
         let affected = loss.affected().map(|(harm, root)| (*root, harm)).collect();
         let search = find_affected_files(volume, &affected)?;
         // Earlier versions of files, which restore points keep, are counted separately.
-        let versions =
-            Evacuation::new(&volume.replicator).only_at(&lost_locations).map_err(failed)?;
+        let versions = Evacuation::new(&volume.replicator).only_at(&lost_locations)?;
         let loses_local = lost_locations.iter().any(BackendId::is_local);
         Ok(LossReport {
             lost_ignored_files: if loses_local {

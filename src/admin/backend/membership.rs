@@ -143,7 +143,7 @@ fn with_completeness(
     let locations = volume.registry.locations();
     let is_complete = match replaced {
         Some(id) => locations.number(id).is_some_and(|number| locations.complete.contains(&number)),
-        None => volume.namespace.facts.is_adopted().map_err(failed)?,
+        None => volume.namespace.facts.is_adopted()?,
     };
     let opts_out = spec.options().complete.is_some() || spec.is_read_only() || spec.is_removable();
     if !is_complete || opts_out {
@@ -160,7 +160,7 @@ fn keep_complete(
     earlier: &PartialBackends,
     mountpoint: Option<&Path>,
 ) -> Result<()> {
-    if node_of(&added.url).is_none() && !volume.namespace.facts.is_adopted().map_err(failed)? {
+    if node_of(&added.url).is_none() && !volume.namespace.facts.is_adopted()? {
         return Ok(());
     }
 
@@ -259,7 +259,7 @@ fn try_add(
 /// next compares its state with the backend's, it detects a move by comparing addresses. Earlier
 /// releases did not record any.
 fn record_address(volume: &Volume, spec: &BackendSpec) -> Result<()> {
-    let mut note = BackendNote::load(&volume.namespace, &spec.id).map_err(failed)?;
+    let mut note = BackendNote::load(&volume.namespace, &spec.id)?;
     note.url.get_or_insert_with(|| spec.without_auth().url);
     note.store(&volume.namespace, &spec.id).map_err(failed)
 }
@@ -273,7 +273,7 @@ fn start_using(volume: &Volume, spec: BackendSpec) -> Result<AddedBackend> {
     // backends. So the new backend needs those writes turned into blocks, and a fresh checkpoint.
     if volume.namespace.stats().files > 0 && volume.registry.write_refusal().is_none() {
         volume.vfs.journal().request_sealing();
-        volume.checkpointer.write_local().map_err(failed)?;
+        volume.checkpointer.write_local()?;
     }
 
     volume.checkpointer.start_publishers();
@@ -281,7 +281,7 @@ fn start_using(volume: &Volume, spec: BackendSpec) -> Result<AddedBackend> {
     volume.checkpointer.await_first_checkpoint(&spec.id, RECONCILE_DEADLINE);
     record_event(volume, EventKind::BackendAdded, spec.id.as_str(), &spec.url);
 
-    let contents_considered = volume.replicator.replan().map_err(failed)?;
+    let contents_considered = volume.replicator.replan()?;
     let same_domain = location_in_same_domain(volume, &spec.id);
     Ok(AddedBackend {
         notes: super::forecast::notes_for_new_backend(volume, &spec),
@@ -344,7 +344,7 @@ fn relocate(
         &format!("moved to {}", spec.url),
     );
 
-    let contents_considered = volume.replicator.replan().map_err(failed)?;
+    let contents_considered = volume.replicator.replan()?;
     Ok(AddedBackend {
         id: spec.id.clone(),
         url: spec.url.clone(),
@@ -454,7 +454,7 @@ pub(super) fn change_settings(
     let keys: Vec<String> = values.into_keys().collect();
     record_changed_keys(volume, &id, &keys);
 
-    let contents_considered = volume.replicator.replan().map_err(failed)?;
+    let contents_considered = volume.replicator.replan()?;
     Ok(ChangedBackend {
         id,
         url: changed.url,
@@ -535,7 +535,7 @@ fn find_last_copies(volume: &Volume, id: &BackendId) -> Result<LastCopies> {
     let mut count = 0;
     let mut lost = HashMap::new();
     loop {
-        let page = volume.namespace.contents_page(after.as_ref(), PINS_PER_PAGE).map_err(failed)?;
+        let page = volume.namespace.contents_page(after.as_ref(), PINS_PER_PAGE)?;
         let Some((last, _)) = page.last() else { return Ok(LastCopies { count, lost }) };
         after = Some(*last);
 
@@ -580,7 +580,7 @@ impl Operation for RemoveBackend {
 
         // Restore points may need earlier versions of files that only this backend has.
         let versions = Evacuation::new(&volume.replicator).only_at(std::slice::from_ref(&id));
-        let versions = versions.map_err(failed)?;
+        let versions = versions?;
         if !force && let Some(held) = super::drain::describe_exclusive_versions(versions) {
             return Err(busy(format!(
                 "backend `{id}` holds {held}; move them first (`cairn backend drain {id} --wait`), \
@@ -593,7 +593,7 @@ impl Operation for RemoveBackend {
         // An unfinished recovery may have been waiting for this backend, so try to complete it.
         let editor = NameEditor::new(mountpoint.map(std::path::Path::to_owned));
         RecoveryWorker::new(volume).attempt(&|file| editor.remove_found(volume, file));
-        volume.replicator.replan().map_err(failed)?;
+        volume.replicator.replan()?;
         require_no_lost_writes(volume, &id, last_event)?;
 
         let cids: Vec<String> = lost.keys().map(ToString::to_string).collect();
@@ -619,7 +619,7 @@ fn require_no_lost_writes(volume: &Volume, id: &BackendId, last_event: u64) -> R
         ..EventQuery::default()
     };
     // The newest events include the one that names the last whole state.
-    let newest = volume.log.query(&query).map_err(failed)?.events;
+    let newest = volume.log.query(&query)?.events;
     let losses: Vec<String> = newest
         .iter()
         .filter(|numbered| numbered.number > last_event)

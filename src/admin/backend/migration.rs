@@ -9,7 +9,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use cairnfs_base::runtime::failpoint;
-use cairnfs_base::types::error::{Error, ErrorCode, Result, busy, failed, not_found, usage};
+use cairnfs_base::types::error::{Error, ErrorCode, Result, busy, not_found, usage};
 use cairnfs_base::types::{BackendId, ByteSize, Ino, Suggestion, counted};
 use cairnfs_metadata::{EventKind, MoveKind, MoveRecord};
 use cairnfs_replication::Evacuation;
@@ -186,7 +186,7 @@ impl Operation for ReplaceBackend {
         let from = job.from.clone();
         let is_reachable = from.as_ref().is_some_and(|id| volume.registry.get(id).is_some());
         let exclusive_versions = Evacuation::new(&volume.replicator).only_at(from.as_slice());
-        let exclusive_versions = exclusive_versions.map_err(failed)?.versions;
+        let exclusive_versions = exclusive_versions?.versions;
         let report = run_job_command(volume, job, options, client, progress)?;
         let unreachable_versions = (exclusive_versions > 0 && !is_reachable && !options.stop)
             .then_some(exclusive_versions);
@@ -262,7 +262,7 @@ fn run_job_command(
 ) -> Result<MigrationReport> {
     let machine = volume.replicator.machine();
     if options.dry_run {
-        let report = machine.survey_move(&job).map_err(failed)?;
+        let report = machine.survey_move(&job)?;
         return Ok(MigrationReport { dry_run: true, ..describe_job(&job, &report).into() });
     }
 
@@ -275,7 +275,7 @@ fn run_job_command(
         let Some(ActiveJob { number, record, report }) = running else {
             return Err(not_found(format!("no `{}` is in progress", job_name(&job))));
         };
-        volume.replicator.end_move(number, &record).map_err(failed)?;
+        volume.replicator.end_move(number, &record)?;
         record_event(volume, EventKind::MoveFinished, &job_name(&record), "stopped manually");
         return Ok(MigrationReport { stopped: true, ..describe_job(&record, &report).into() });
     }
@@ -288,7 +288,7 @@ fn run_job_command(
             let ids: Vec<&BackendId> = job.from.iter().chain(&job.to).collect();
             ensure_no_overlapping_job(volume, &ids)?;
         }
-        let number = volume.replicator.begin_move(&job).map_err(failed)?;
+        let number = volume.replicator.begin_move(&job)?;
         record_event(volume, EventKind::MoveStarted, &job_name(&job), "");
         failpoint::reach("daemon.move.begun");
         number
@@ -305,7 +305,7 @@ fn run_job_command(
             let (contents, bytes) = totals_by_backend.get(from).copied().unwrap_or_default();
             MoveReport { contents, bytes, ..MoveReport::default() }
         }
-        _ => machine.survey_move(&job).map_err(failed)?,
+        _ => machine.survey_move(&job)?,
     };
     Ok(describe_job(&job, &report).into())
 }
@@ -419,10 +419,10 @@ fn stall_reasons(volume: &Volume, job: &MoveRecord, report: &MoveReport) -> Resu
 
     if job.kind == MoveKind::Replace {
         let left = Evacuation::new(&volume.replicator).only_at(job.from.as_slice());
-        reasons.extend(super::drain::describe_exclusive_versions(left.map_err(failed)?));
+        reasons.extend(super::drain::describe_exclusive_versions(left?));
     }
 
-    let rows = volume.namespace.queue_page(None, MAX_SEARCHED_QUEUE_ROWS).map_err(failed)?;
+    let rows = volume.namespace.queue_page(None, MAX_SEARCHED_QUEUE_ROWS)?;
     let mut errors = rows.into_iter().map(|(_, row)| row.last_error);
     reasons.extend(errors.find(|error| !error.is_empty()));
 

@@ -130,8 +130,8 @@ fn initialize(spec: &BackendSpec, requested_url: &str) -> Result<String> {
 /// Fails if `path` is on a filesystem that is mounted above the volume's directory `volume_dir`. No
 /// disk is mounted at `path` then, and the empty mountpoint would look like a blank disk.
 fn require_mounted_disk(path: &Path, volume_dir: &Path, existing: &BackendId) -> Result<()> {
-    let mount_point = mount_point_of(path).map_err(failed)?;
-    if !volume_dir.canonicalize().map_err(failed)?.starts_with(mount_point) {
+    let mount_point = mount_point_of(path)?;
+    if !volume_dir.canonicalize()?.starts_with(mount_point) {
         return Ok(());
     }
     let display_path = printable(&path.to_string_lossy());

@@ -134,7 +134,7 @@ pub fn self_test(url: &str, make: bool) -> Result<BackendTestReport> {
 
     // Test without encryption, which needs a volume's keys but no further storage features.
     if may_create && !is_directory {
-        let bridge = Bridge::start(1).map_err(failed)?;
+        let bridge = Bridge::start(1)?;
         if let Some(scratch) = Scratch::for_unused(&spec.unencoded(), &bridge).map_err(failed)? {
             return test_new_server(spec, &scratch, &bridge);
         }
@@ -172,7 +172,7 @@ fn test_new_directory(spec: BackendSpec, path: &Path) -> Result<BackendTestRepor
     let backend = open(&BackendSpec { id: spec.id.clone(), url: url.into() }, create);
     let report = run_steps(backend.map_err(failed)?.as_ref(), spec)?;
 
-    scratch.close().map_err(failed)?;
+    scratch.close()?;
     Ok(report)
 }
 
@@ -195,7 +195,7 @@ fn test_new_server(
 
 /// Runs the steps that apply to `backend`, which was opened from `spec`.
 fn run_steps(backend: &dyn Backend, spec: BackendSpec) -> Result<BackendTestReport> {
-    let bridge = Bridge::start(1).map_err(failed)?;
+    let bridge = Bridge::start(1)?;
     let location = backend.location();
     let deadline = spec.open_deadline(STEP_DEADLINE, true);
     let mut steps = Steps { bridge, deadline, location, completed: Vec::new() };

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 
 use cairnfs_backends::BackendSpec;
 use cairnfs_backends::peer::members::node_of;
-use cairnfs_base::types::error::{Result, failed, usage};
+use cairnfs_base::types::error::{Result, usage};
 use cairnfs_base::types::{BackendId, Suggestion};
 use cairnfs_replication::Policy;
 use cairnfs_volume::Volume;
@@ -152,7 +152,7 @@ pub(super) fn extend_placement(
     let policy = volume.policy_in_effect();
     let locations = volume.registry.locations();
     if locations.number(added).is_some_and(|index| locations.off_machine.contains(&index)) {
-        machine.start_off_machine_copies().map_err(failed)?;
+        machine.start_off_machine_copies()?;
     }
 
     // A volume that pools already goes on doing so, and so does one that keeps no backend copies.
@@ -169,7 +169,7 @@ pub(super) fn extend_placement(
         && !locations.is_pooling_chosen(&policy)
         && !locations.keeps_only_local_copy(&policy)
     {
-        machine.start_mirroring(policy.target).map_err(failed)?;
+        machine.start_mirroring(policy.target)?;
     }
     Ok(())
 }

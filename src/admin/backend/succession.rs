@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use cairnfs_backends::BackendSpec;
 use cairnfs_base::types::BackendId;
-use cairnfs_base::types::error::{Result, failed, usage};
+use cairnfs_base::types::error::{Result, usage};
 use cairnfs_metadata::Succession;
 use cairnfs_replication::Policy;
 use cairnfs_volume::Volume;
@@ -106,9 +106,9 @@ pub(super) fn take_place_in_rules(volume: &Volume, old: &BackendId, new: &Backen
     let succession = Succession { old: old.clone(), new: new.clone() };
     extend_volume_policy(volume, &succession)?;
 
-    volume.namespace.facts.note_succession(&succession).map_err(failed)?;
-    volume.namespace.engine().persist().map_err(failed)?;
-    volume.replicator.load_successions().map_err(failed)?;
+    volume.namespace.facts.note_succession(&succession)?;
+    volume.namespace.engine().persist()?;
+    volume.replicator.load_successions()?;
 
     let mount_policy = volume.policy.read().overridden_by(&volume.policy_override);
     volume.vfs.set_policy(mount_policy.map_err(usage)?);

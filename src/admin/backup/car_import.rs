@@ -94,7 +94,7 @@ impl Operation for Import {
         let allowance =
             memory_allowance(volume, Interruption::new(volume, inputs.first().cloned()));
         // The spool is a temporary directory, which is removed when it is dropped.
-        let spool = Spool::new(&volume.dir).map_err(failed)?;
+        let spool = Spool::new(&volume.dir)?;
         // A damaged index is always accepted. With `salvage`, damaged data is too, and the files
         // that it affects are left out.
         let tolerance = if self.salvage { Tolerance::Damage } else { Tolerance::Index };
@@ -123,7 +123,7 @@ pub fn import(
 ) -> Result<ImportedTree> {
     resolve_new_entry(volume, path)?;
     let allowance = memory_allowance(volume, Interruption::new(volume, None));
-    let spool = Spool::new(&volume.dir).map_err(failed)?;
+    let spool = Spool::new(&volume.dir)?;
     let read =
         Archive::read_within(file, spool.path(), &allowance, Tolerance::Index, &mut |done| {
             progress(ProgressReport { what: "blocks checked".into(), done, total: None });
@@ -161,7 +161,7 @@ fn scan_archives(
             file.map_err(|e| failed(format!("cannot open the client's file: {e}")).caused_by(e))?;
 
         // A duplicate shares the file offset, which shows how much of a regular file has been read.
-        let mut duplicate = file.try_clone().map_err(failed)?;
+        let mut duplicate = file.try_clone()?;
         let size = size_of(path);
         let mut input = Interruptible { file, allowance };
         let mut on_block = |blocks| {

@@ -121,7 +121,7 @@ pub(crate) fn create_backup(job: &mut Job<'_>, request: &CreateBackup) -> Result
     let volume = job.volume;
     let (top, path) = resolve(volume, &request.path)?;
     // Checked first, because opening a new target creates it and fixes its encryption.
-    if volume.namespace.inode(top).map_err(failed)?.kind != FileKind::Directory {
+    if volume.namespace.inode(top)?.kind != FileKind::Directory {
         return Err(usage(format!("{path} is not a directory; specify its parent directory")));
     }
 
@@ -129,7 +129,7 @@ pub(crate) fn create_backup(job: &mut Job<'_>, request: &CreateBackup) -> Result
     let backend = request.backend.as_deref().map(|id| known_location(volume, id)).transpose()?;
     job.refuse_own_directory(&request.target)?;
     // Reject an invalid pattern before the target is created.
-    let view = volume.namespace.views.now().map_err(failed)?;
+    let view = volume.namespace.views.now()?;
     check_excludes(&view, top, &request.options.exclude)?;
     drop(view);
 
@@ -215,7 +215,7 @@ pub(crate) fn create_backup(job: &mut Job<'_>, request: &CreateBackup) -> Result
 /// Returns the path of a target's index cache, and creates the folder that holds it.
 fn cache_path(volume: &Volume, target: &Location) -> Result<PathBuf> {
     let caches = volume.dir.join(CACHE_FOLDER);
-    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&caches).map_err(failed)?;
+    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&caches)?;
     Ok(caches.join(hex(&cid::sha256(target.to_string().as_bytes())[..16])))
 }
 

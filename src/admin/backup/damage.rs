@@ -96,7 +96,7 @@ impl DamageRecord {
 
     /// Deletes the record of a target. Returns whether there was one.
     pub fn dismiss(dir: &Path, target: &Location) -> Result<bool> {
-        let removed = if_exists(BackupLog::of(dir).remove(&record_name(target))).map_err(failed)?;
+        let removed = if_exists(BackupLog::of(dir).remove(&record_name(target)))?;
         Ok(removed.is_some())
     }
 }

@@ -145,7 +145,7 @@ impl Operation for DescribeTarget {
             description.is_on_volume_disk =
                 !description.is_missing && device_of(path) == device_of(&job.volume.dir);
             if description.encryption.is_none() && path.is_dir() {
-                description.nested = nested_targets(path).map_err(failed)?;
+                description.nested = nested_targets(path)?;
             }
         }
 

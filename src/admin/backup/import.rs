@@ -8,7 +8,7 @@ use cairnfs_archive::backup::browse::tree::{BackupTree, TargetReader};
 use cairnfs_archive::backup::repository::Repository;
 use cairnfs_archive::copy::source::expect_all;
 use cairnfs_base::types::BackendId;
-use cairnfs_base::types::error::{Result, failed};
+use cairnfs_base::types::error::Result;
 use cairnfs_volume::protocol::operations::backup::{ImportBackup, ImportedBackup};
 use cairnfs_volume::protocol::operations::pins::What;
 use cairnfs_volume::spool::Spool;
@@ -56,7 +56,7 @@ fn import(
         expect_all(&source, &mut || progress("files listed", 0, None))
     })?;
 
-    let spool = Spool::new(&volume.dir).map_err(failed)?;
+    let spool = Spool::new(&volume.dir)?;
     let interruption = Interruption::of_client(volume, job.client);
     let created =
         create_atomically(volume, job.mountpoint, &destination, spool, |making, parent, name| {

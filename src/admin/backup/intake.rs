@@ -153,7 +153,7 @@ impl<'i> Intake<'i> {
             return Ok(Some(content.clone()));
         }
 
-        let record = self.volume.namespace.content(root).map_err(failed)?;
+        let record = self.volume.namespace.content(root)?;
         let is_referenced = record.is_some_and(|record| record.refs > 0);
         Ok(is_referenced.then(|| content.clone()))
     }

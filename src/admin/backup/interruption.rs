@@ -40,7 +40,7 @@ impl Interruption {
 
     /// Fails if the operation is interrupted. `work` names it in the message, as in "the export".
     pub fn check(&self, work: &str) -> Result<()> {
-        let Some(cause) = self.cause().map_err(failed)? else { return Ok(()) };
+        let Some(cause) = self.cause()? else { return Ok(()) };
         Err(failed(format!("{work} was interrupted because {cause}; run it again")))
     }
 

@@ -74,7 +74,7 @@ fn with_lock<T>(
     let lock = object_lock(&BackendSpec::parse(url, &[]).map_err(usage)?).map_err(failed)?;
     let lock = lock.ok_or_else(|| usage(NOT_LOCKED))?;
     let threads = 1;
-    Bridge::start(threads).map_err(failed)?.block_on(work(lock.as_ref())).map_err(failed)
+    Bridge::start(threads)?.block_on(work(lock.as_ref())).map_err(failed)
 }
 
 /// Fails unless the store of a target with `lock=` has a lock that works.

@@ -168,8 +168,7 @@ impl BackupLog {
     /// otherwise go to the disk below the empty mountpoint.
     pub(crate) fn refuse_missing_disk(&self, target: &Location) -> Result<()> {
         let Location::Directory(path) = target else { return Ok(()) };
-        let recorded =
-            if_exists(std::fs::read(self.folder.join(target_record_name(path)))).map_err(failed)?;
+        let recorded = if_exists(std::fs::read(self.folder.join(target_record_name(path))))?;
         let Some(recorded_mount) = recorded else { return Ok(()) };
         let recorded_mount = PathBuf::from(std::ffi::OsString::from_vec(recorded_mount));
         // Without its disk, the path belongs to a mount further up than the recorded one.

@@ -9,7 +9,7 @@ use std::collections::HashSet;
 use std::ops::ControlFlow;
 
 use cairnfs_archive::backup::manifest::Problems;
-use cairnfs_base::types::error::{Error, Result, failed, usage};
+use cairnfs_base::types::error::{Error, Result, usage};
 use cairnfs_base::types::{FileKind, Ino, Name, counted, printable_path};
 use cairnfs_metadata::{InodeRecord, MetadataError, Principal, TreeView};
 use cairnfs_volume::Volume;
@@ -43,7 +43,7 @@ impl Operation for ExportPublication {
         if self.sensitive != SensitiveFiles::Include {
             refuse_private_path(volume, &cut.view, &self.path, top)?;
         }
-        let SensitiveEntries { names, paths } = find_sensitive(&cut.view, top).map_err(failed)?;
+        let SensitiveEntries { names, paths } = find_sensitive(&cut.view, top)?;
         let left_out = match self.sensitive {
             SensitiveFiles::Refuse if paths.count > 0 => {
                 return Err(refusal(&display_path, &paths));
@@ -101,11 +101,11 @@ fn refuse_private_path(volume: &Volume, view: &TreeView<'_>, path: &[u8], top: I
         let directory = volume.vfs.resolve(&names[..depth]);
         let directory = directory.map_err(|error| vfs_failure(error, &display_path))?;
         // The folder of the restore points has no record, and admits only the owner.
-        let is_searchable = match view.find_inode(directory).map_err(failed)? {
+        let is_searchable = match view.find_inode(directory)? {
             Some(record) => view.allows_anyone(directory, &record, Principal::SEARCH),
             None => Ok(false),
         };
-        if !is_searchable.map_err(failed)? {
+        if !is_searchable? {
             let shown = match depth {
                 0 => "the volume's root".to_owned(),
                 _ => printable_path(&directory_path),
@@ -117,8 +117,8 @@ fn refuse_private_path(volume: &Volume, view: &TreeView<'_>, path: &[u8], top: I
         directory_path.extend_from_slice(name.as_bytes());
     }
 
-    let record = view.inode(top).map_err(failed)?;
-    if !is_public(view, top, &record).map_err(failed)? {
+    let record = view.inode(top)?;
+    if !is_public(view, top, &record)? {
         return Err(refuse("not every user may read it".to_owned()));
     }
     Ok(())

@@ -15,7 +15,7 @@ use cairnfs_archive::backup::repository::{Access, Encryption, Repository};
 use cairnfs_archive::backup::schedule::ScheduleSpec;
 use cairnfs_archive::backup::{self, Location};
 use cairnfs_backends::{EncryptionChoice, overlaps};
-use cairnfs_base::types::error::{Error, ErrorCode, Result, failed, not_found, usage};
+use cairnfs_base::types::error::{Error, ErrorCode, Result, not_found, usage};
 use cairnfs_base::types::{Suggestion, printable};
 use cairnfs_volume::Volume;
 use cairnfs_volume::config::{BackupTargets, Settings};
@@ -248,7 +248,7 @@ impl<'j> Job<'j> {
         for (own_path, description) in [(self.mountpoint, "mount"), (volume_dir, "directory")] {
             // The first check keeps the daemon from making requests to its own mount.
             if let Some(own_path) = own_path
-                && (path.starts_with(own_path) || overlaps(path, own_path).map_err(failed)?)
+                && (path.starts_with(own_path) || overlaps(path, own_path)?)
             {
                 return Err(usage(format!("{target} overlaps the volume's own {description}"))
                     .with_hint("keep backups on another disk or backend"));

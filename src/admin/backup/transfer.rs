@@ -112,7 +112,7 @@ impl Operation for Export {
             unreadable = find_unreadable(volume, &cut.view, ino, &interruption, progress)?;
         }
 
-        let is_file = cut.view.inode(ino).map_err(failed)?.kind != FileKind::Directory;
+        let is_file = cut.view.inode(ino)?.kind != FileKind::Directory;
         if is_file && let Some(problem) = unreadable.paths.first.first() {
             return Err(damaged(format!("{display_path}: {}", problem.reason)));
         }
@@ -168,7 +168,7 @@ pub(super) fn add_file_to_error(volume: &Volume, top: Ino, id: &Cid, error: Erro
 
 /// Returns a path below `top` that has the unreadable block `id`, after a recheck of its replicas.
 fn locate_and_recheck(volume: &Volume, top: Ino, id: &Cid) -> Result<Option<Vec<u8>>> {
-    let view = volume.namespace.views.now().map_err(failed)?;
+    let view = volume.namespace.views.now()?;
     let Some(location) = locate_block(volume, &view, top, id)? else { return Ok(None) };
     location.recheck_replicas(volume);
     Ok(Some(location.path))
@@ -220,8 +220,7 @@ impl Operation for ExportBackend {
         let mut after = None;
         let mut contents = 0u64;
         loop {
-            let page =
-                volume.namespace.contents_page(after.as_ref(), PINS_PER_PAGE).map_err(failed)?;
+            let page = volume.namespace.contents_page(after.as_ref(), PINS_PER_PAGE)?;
             let Some((last, _)) = page.last() else { break };
             after = Some(*last);
             for (root, record) in page {
@@ -303,7 +302,7 @@ fn store_directory(volume: &Volume, entries: Vec<DirectoryEntry>) -> Result<Link
         Ok(())
     });
     let link = link.map_err(failed)?;
-    volume.store.append(&blocks).map_err(failed)?;
+    volume.store.append(&blocks)?;
     Ok(link)
 }
 
@@ -405,7 +404,7 @@ fn encode_metadata(
     top: Ino,
     unreadable: &HashSet<Ino>,
 ) -> Result<Metadata> {
-    let spool = Spool::new(&volume.dir).map_err(failed)?;
+    let spool = Spool::new(&volume.dir)?;
     let mut encoder = MetadataEncoder::new(spool.path()).map_err(ArchiveError::into_user_error)?;
     let mut push = |row| encoder.push(&row).map_err(ArchiveError::into_user_error);
     let mut rules = 0;
@@ -416,17 +415,17 @@ fn encode_metadata(
             continue;
         }
 
-        let mut inode = view.inode(ino).map_err(failed)?;
+        let mut inode = view.inode(ino)?;
         rules += u64::from(!inode.policy.is_empty());
         if inode.has_xattrs {
-            for (name, value) in view.xattrs(ino).map_err(failed)? {
+            for (name, value) in view.xattrs(ino)? {
                 push(Change::Xattr(ino, name, Some(value)))?;
             }
         }
 
         if inode.kind == FileKind::Directory {
-            rules += u64::from(view.quota(ino).map_err(failed)?.is_some());
-            let mut entries = all_entries(view, ino).map_err(failed)?;
+            rules += u64::from(view.quota(ino)?.is_some());
+            let mut entries = all_entries(view, ino)?;
             entries.retain(|(_, dentry)| {
                 dentry.kind == FileKind::Directory || !unreadable.contains(&dentry.ino)
             });
@@ -485,7 +484,7 @@ pub(crate) fn create_atomically<T>(
     let entry = resolve_new_entry(volume, path)?;
     let parent = entry.parent;
     let hidden = Name::hidden();
-    spool.record(parent, &hidden).map_err(failed)?;
+    spool.record(parent, &hidden)?;
     failpoint::reach("daemon.import.recorded");
 
     let making = volume.vfs.begin_making(parent, &hidden);
@@ -495,7 +494,7 @@ pub(crate) fn create_atomically<T>(
         drop(making);
         failpoint::reach("daemon.import.named");
         // The tree must survive a power failure once success is reported.
-        volume.namespace.engine().persist().map_err(failed)?;
+        volume.namespace.engine().persist()?;
         Ok(output)
     });
 

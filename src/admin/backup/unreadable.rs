@@ -30,7 +30,7 @@ fn each_content(
 ) -> Result<()> {
     let mut stack = vec![(Vec::new(), top)];
     while let Some((path, ino)) = stack.pop() {
-        let inode = view.inode(ino).map_err(failed)?;
+        let inode = view.inode(ino)?;
         if let Some(root) = &inode.content {
             visit(&path, ino, root)?;
         }
@@ -41,7 +41,7 @@ fn each_content(
                 stack.push(([&path, separator, name.as_bytes()].concat(), child));
                 std::ops::ControlFlow::Continue(())
             });
-            result.map_err(failed)?;
+            result?;
         }
     }
 
@@ -102,7 +102,7 @@ pub(super) fn find_unreadable(
         let Some(error) = checker.first_read_error(root)? else { return Ok(()) };
 
         unreadable.inodes.insert(ino);
-        if view.inode(ino).map_err(failed)?.kind == FileKind::Directory {
+        if view.inode(ino)?.kind == FileKind::Directory {
             unreadable.paths.add(path, format_args!("it is exported with a new CID: {error}"));
         } else {
             unreadable.paths.add(path, error);

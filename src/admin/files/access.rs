@@ -160,16 +160,16 @@ fn check_permissions(
     // reports a failed lookup as `Failed`, because the path has already been resolved.
     let mut ino = Ino::ROOT;
     for name in &entry.parents {
-        let record = volume.namespace.inode(ino).map_err(failed)?;
-        if !caller.may(&volume.namespace.tree, ino, &record, Principal::SEARCH).map_err(failed)? {
+        let record = volume.namespace.inode(ino)?;
+        if !caller.may(&volume.namespace.tree, ino, &record, Principal::SEARCH)? {
             return Err(denied_because("lacks search permission on a parent directory"));
         }
-        ino = volume.namespace.lookup(ino, name).map_err(failed)?.ino;
+        ino = volume.namespace.lookup(ino, name)?.ino;
     }
 
-    let parent = volume.namespace.inode(entry.parent).map_err(failed)?;
+    let parent = volume.namespace.inode(entry.parent)?;
     let permissions = Principal::WRITE | Principal::SEARCH;
-    if !caller.may(&volume.namespace.tree, entry.parent, &parent, permissions).map_err(failed)? {
+    if !caller.may(&volume.namespace.tree, entry.parent, &parent, permissions)? {
         return Err(denied_because("lacks write permission on the parent directory"));
     }
 

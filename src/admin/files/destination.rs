@@ -34,8 +34,8 @@ fn copy_name(name: &str, attempt: u64) -> String {
 impl Operation for SuggestDestination {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<Destination> {
         let (mut names, _) = split_path(&self.path)?;
-        let view = volume.namespace.views.now().map_err(failed)?;
-        let is_taken = view.resolve(Ino::ROOT, &names).map_err(failed)?.is_some();
+        let view = volume.namespace.views.now()?;
+        let is_taken = view.resolve(Ino::ROOT, &names)?.is_some();
         let name = names.pop().map_or_else(|| "volume".to_owned(), |name| sanitize(&name));
 
         // Find the deepest ancestor that is still a directory, and whose path can be typed exactly.
@@ -44,8 +44,8 @@ impl Operation for SuggestDestination {
         for parent in names {
             let text = sanitize(&parent);
             let is_exact = text.as_bytes() == parent.as_bytes();
-            let Some(ino) = view.resolve(directory, &[parent]).map_err(failed)? else { break };
-            if !is_exact || view.inode(ino).map_err(failed)?.kind != FileKind::Directory {
+            let Some(ino) = view.resolve(directory, &[parent])? else { break };
+            if !is_exact || view.inode(ino)?.kind != FileKind::Directory {
                 break;
             }
             directory = ino;
@@ -57,7 +57,7 @@ impl Operation for SuggestDestination {
         loop {
             let candidate = copy_name(&name, attempt);
             let entry = Name::new(candidate.as_bytes()).map_err(failed)?;
-            if view.resolve(directory, &[entry]).map_err(failed)?.is_none() {
+            if view.resolve(directory, &[entry])?.is_none() {
                 return Ok(Destination { unused: format!("{path}{candidate}"), is_taken });
             }
             attempt += 1;

@@ -3,7 +3,7 @@
 //! Each entry is checked and then changed under the lock of the [`NameEditor`], so two requests
 //! cannot interleave there. An edit is durable before it is reported as a success.
 
-use cairnfs_base::types::error::{Result, busy, failed, not_found, usage};
+use cairnfs_base::types::error::{Result, busy, not_found, usage};
 use cairnfs_base::types::{FileKind, HIDDEN, Ino, printable_path};
 use cairnfs_metadata::{InodeRecord, Principal};
 use cairnfs_volume::Volume;
@@ -41,7 +41,7 @@ pub fn edit(
         }
     }
 
-    volume.namespace.engine().persist().map_err(failed)?;
+    volume.namespace.engine().persist()?;
     Ok(edited)
 }
 
@@ -94,7 +94,7 @@ impl EditRequest<'_> {
     ) -> Result<()> {
         let caller = principal(&self.access)?;
         let tree = &self.volume.namespace.tree;
-        let is_allowed = caller.may(tree, ino, record, permissions).map_err(failed)?;
+        let is_allowed = caller.may(tree, ino, record, permissions)?;
         if is_allowed { Ok(()) } else { Err(denied(display_path)) }
     }
 
@@ -181,7 +181,7 @@ impl EditRequest<'_> {
             // Take the next entry of the innermost directory, or remove that directory if none is
             // left.
             let page = self.volume.namespace.read_directory(directory.ino, directory.cookie, 1);
-            let Some((name, child)) = page.map_err(failed)?.entries.pop() else {
+            let Some((name, child)) = page?.entries.pop() else {
                 self.delete(&directory.entry)?;
                 on_delete();
                 open_directories.pop();

@@ -3,7 +3,7 @@
 //! A name is recorded durably before it is used, so that the next mount can remove a partial file.
 //! That takes longer than a small upload, so the next upload to the same directory reuses the name.
 
-use cairnfs_base::types::error::{Result, failed};
+use cairnfs_base::types::error::Result;
 use cairnfs_base::types::{Ino, Name};
 use cairnfs_volume::Volume;
 use cairnfs_volume::spool::Spool;
@@ -21,8 +21,8 @@ pub(super) struct HiddenName {
 impl HiddenName {
     pub fn reserve(volume: &Volume, parent: Ino) -> Result<Self> {
         let name = Name::hidden();
-        let spool = Spool::new(&volume.dir).map_err(failed)?;
-        spool.record(parent, &name).map_err(failed)?;
+        let spool = Spool::new(&volume.dir)?;
+        spool.record(parent, &name)?;
         Ok(Self { parent, name, spool })
     }
 }

@@ -4,7 +4,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-use cairnfs_base::types::error::{Result, failed};
+use cairnfs_base::types::error::Result;
 use cairnfs_base::types::{ByteSize, FileKind, Ino};
 use cairnfs_metadata::CopyState;
 use cairnfs_replication::{BackendStatus, CopyStatus, WriteResult};
@@ -34,7 +34,7 @@ impl Operation for GetCid {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<PathCid> {
         let (ino, display_path) = resolve(volume, &self.path)?;
         let link = volume.vfs.link_of(ino).map_err(|e| vfs_failure(e, &display_path))?;
-        Ok(PathCid { cid: volume.vfs.public_cid(ino, &link).map_err(failed)?.to_string() })
+        Ok(PathCid { cid: volume.vfs.public_cid(ino, &link)?.to_string() })
     }
 }
 
@@ -75,12 +75,12 @@ pub fn describe(volume: &Volume, path: &[u8]) -> Result<Info> {
 
     // A pin is a file's content together with its replication state. An inode has at most one.
     let contents: Vec<_> = info.inode.content.zip(info.content.clone()).into_iter().collect();
-    let pins = volume.replicator.show_pins(&contents).map_err(failed)?;
+    let pins = volume.replicator.show_pins(&contents)?;
     Ok(Info {
         path: display_path,
         inode: ino.0,
         kind: info.inode.kind.as_str().to_owned(),
-        cid: volume.vfs.public_cid(ino, &info.link).map_err(failed)?.to_string(),
+        cid: volume.vfs.public_cid(ino, &info.link)?.to_string(),
         size: info.inode.size,
         blocks: blocks.unwrap_or(u64::from(!is_directory)),
         dag_bytes: info.link.tsize,

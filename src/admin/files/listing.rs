@@ -4,7 +4,7 @@
 //! order, or by a search of the subtree. Each of these has its own kind of cursor. The second step
 //! reads the attributes of the selected entries, and their pins.
 
-use cairnfs_base::types::error::{Result, failed, usage};
+use cairnfs_base::types::error::{Result, usage};
 use cairnfs_base::types::{FileKind, HIDDEN, Ino, path_in_url, printable_path};
 use cairnfs_metadata::MetadataError;
 use cairnfs_vfs::VfsError;
@@ -51,7 +51,7 @@ fn list(volume: &Volume, request: &ListFiles) -> Result<FileListing> {
     let path = request.path.as_slice();
     let after = request.after.as_deref();
     let (ino, display_name) = resolve(volume, path)?;
-    let kind = volume.namespace.inode(ino).map_err(failed)?.kind;
+    let kind = volume.namespace.inode(ino)?.kind;
     if kind != FileKind::Directory {
         return Err(usage(format!("{display_name} is not a directory; use `info` for a file")));
     }
@@ -107,7 +107,7 @@ fn unsorted_page(
             digits.parse().map_err(|_| cursor_error())?
         }
     };
-    let page = volume.namespace.read_directory(ino, cookie, limit).map_err(failed)?;
+    let page = volume.namespace.read_directory(ino, cookie, limit)?;
     let next = match page.entries.last() {
         Some((_, last)) if !page.last => Some(format!("{COOKIE_CURSOR_PREFIX}{}", last.cookie)),
         _ => None,
@@ -134,13 +134,13 @@ fn search(
         None => TreeWalk::below(ino, path.to_vec()),
         Some(text) => {
             let position = position_of_cursor(text)?;
-            TreeWalk::resume(&volume.namespace, ino, path.to_vec(), &position).map_err(failed)?
+            TreeWalk::resume(&volume.namespace, ino, path.to_vec(), &position)?
         }
     };
 
     let mut rows = Vec::new();
     for _ in 0..MAX_EXAMINED {
-        let Some((path, dentry)) = walk.next(&volume.namespace).map_err(failed)? else {
+        let Some((path, dentry)) = walk.next(&volume.namespace)? else {
             return Ok(Page { rows, next: None });
         };
         let entry_name = file_name(&path);
@@ -166,7 +166,7 @@ fn describe_entries(volume: &Volume, rows: Vec<SelectedEntry>) -> Result<Vec<Lis
         let inode = match volume.vfs.attributes(ino) {
             // The entry was removed concurrently.
             Err(VfsError::Metadata(MetadataError::NotFound)) => continue,
-            inode => inode.map_err(failed)?,
+            inode => inode?,
         };
         if name.starts_with(HIDDEN.as_bytes()) {
             continue;
@@ -188,7 +188,7 @@ fn describe_entries(volume: &Volume, rows: Vec<SelectedEntry>) -> Result<Vec<Lis
     }
 
     // The replication state of the whole page is computed in one batch, in the order of `contents`.
-    let mut pins = volume.replicator.show_pins(&contents).map_err(failed)?.into_iter();
+    let mut pins = volume.replicator.show_pins(&contents)?.into_iter();
     let mut listed_entries = Vec::with_capacity(entries.len());
     for (mut entry, has_pin) in entries {
         if has_pin && let Some(pin) = pins.next() {

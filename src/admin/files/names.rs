@@ -233,7 +233,7 @@ impl NameEditor {
 
     /// Removes a name that a search of the metadata has found, unless it has changed since.
     pub fn remove_found(&self, volume: &Volume, file: &ContentName) -> Result<()> {
-        let path = volume.namespace.path_of(file.parent).map_err(failed)?.unwrap_or_default();
+        let path = volume.namespace.path_of(file.parent)?.unwrap_or_default();
         let parents = path.split(|byte| *byte == b'/').filter(|name| !name.is_empty());
         let entry = EntryPath {
             parents: parents.map(Name::new).collect::<Result<_, _>>().map_err(failed)?,

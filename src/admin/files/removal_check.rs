@@ -4,7 +4,7 @@
 //! anything, and describes the entry that would be removed.
 
 use cairnfs_base::types::FileKind;
-use cairnfs_base::types::error::{Error, ErrorCode, Result, failed, not_found};
+use cairnfs_base::types::error::{Error, ErrorCode, Result, not_found};
 use cairnfs_volume::protocol::auth::Access;
 use cairnfs_volume::protocol::operations::http::{CheckRemoval, RemovalPreview};
 
@@ -37,9 +37,7 @@ impl Operation for CheckRemoval {
         }
 
         let is_directory = record.kind == FileKind::Directory;
-        if is_directory
-            && !volume.namespace.read_directory(ino, 0, 1).map_err(failed)?.entries.is_empty()
-        {
+        if is_directory && !volume.namespace.read_directory(ino, 0, 1)?.entries.is_empty() {
             return busy("directory not empty; remove its entries first");
         }
 

@@ -7,7 +7,7 @@
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-use cairnfs_base::types::error::{Result, busy, failed};
+use cairnfs_base::types::error::{Result, busy};
 use cairnfs_base::types::{FileKind, HIDDEN, Ino, path_in_url};
 use cairnfs_metadata::MetadataError;
 use cairnfs_vfs::VfsError;
@@ -118,7 +118,7 @@ fn sort_number(volume: &Volume, by: SortBy, ino: Ino, is_file: bool) -> Result<O
 
     let inode = match volume.vfs.attributes(ino) {
         Err(VfsError::Metadata(MetadataError::NotFound)) => return Ok(None),
-        inode => inode.map_err(failed)?,
+        inode => inode?,
     };
     Ok(Some(if by == SortBy::Size {
         i128::from(inode.size)
@@ -147,8 +147,7 @@ pub(super) fn sorted_page(
             return Err(busy("the volume is being unmounted"));
         }
 
-        let batch =
-            volume.namespace.read_directory(directory, cookie, ENTRIES_PER_READ).map_err(failed)?;
+        let batch = volume.namespace.read_directory(directory, cookie, ENTRIES_PER_READ)?;
         for (name, entry) in batch.entries {
             cookie = entry.cookie;
             if name.as_bytes().starts_with(HIDDEN.as_bytes()) {

@@ -5,7 +5,7 @@
 
 use std::ops::ControlFlow;
 
-use cairnfs_base::types::error::{Result, busy, failed};
+use cairnfs_base::types::error::{Result, busy};
 use cairnfs_base::types::{Cid, Ino};
 use cairnfs_volume::Volume;
 
@@ -48,6 +48,6 @@ fn walk_files(
             ControlFlow::Break(())
         })
     });
-    let is_complete = walk_result.map_err(failed)?;
+    let is_complete = walk_result?;
     outcome.map(|()| is_complete)
 }

@@ -263,7 +263,7 @@ impl ArchiveUpload {
     /// Starts an archive upload to a path that does not exist.
     pub fn begin(volume: Arc<Volume>, path: &[u8]) -> Result<Box<dyn Upload>> {
         resolve_new_entry(&volume, path)?;
-        let file = tempfile::tempfile_in(&volume.dir).map_err(failed)?;
+        let file = tempfile::tempfile_in(&volume.dir)?;
         Ok(Box::new(Self { volume, path: path.to_vec(), file }))
     }
 }
@@ -274,7 +274,7 @@ impl Upload for ArchiveUpload {
     }
 
     fn finish(mut self: Box<Self>) -> Result<Written> {
-        self.file.rewind().map_err(failed)?;
+        self.file.rewind()?;
         let Self { volume, path, file } = *self;
         import(&volume, &path, file, Unpacking::Files, &mut |_| {}).map_err(|failure| {
             match failure.code {

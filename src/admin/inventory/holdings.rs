@@ -11,7 +11,7 @@ use std::collections::HashMap;
 use std::ops::ControlFlow;
 use std::rc::Rc;
 
-use cairnfs_base::types::error::{Result, failed};
+use cairnfs_base::types::error::Result;
 use cairnfs_base::types::{BackendId, Cid, cid};
 use cairnfs_metadata::{ContentRecord, TreeView};
 use cairnfs_replication::{CopyStates, CopyStatus};
@@ -88,7 +88,7 @@ impl Index {
 
             ControlFlow::Continue(())
         };
-        catalog.each_content(&mut add).map_err(failed)?;
+        catalog.each_content(&mut add)?;
 
         debug_assert!(index.entries.is_sorted(), "a scan returns its keys in order");
         Ok(index)
@@ -133,7 +133,7 @@ impl<'h> Holdings<'h> {
         }
 
         self.lookups += 1;
-        let content = self.catalog.find_content(root).map_err(failed)?;
+        let content = self.catalog.find_content(root)?;
         Ok(content.map(|content| Rc::new(Holding::new(&content, &self.states))))
     }
 }

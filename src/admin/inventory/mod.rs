@@ -77,7 +77,7 @@ impl Frame {
     /// Returns the next entry, and reads another page when the current one is used up.
     fn next_entry(&mut self, view: &TreeView<'_>) -> Result<Option<(Name, Ino)>> {
         if self.page.len() == 0 {
-            let page = view.entries_after(self.ino, self.after.as_ref()).map_err(failed)?;
+            let page = view.entries_after(self.ino, self.after.as_ref())?;
             self.after = page.last().map(|(name, _)| name.clone());
             self.page = page.into_iter();
         }
@@ -139,7 +139,7 @@ impl Lister<'_> {
     /// Writes the row of an inode. For a directory, appends a slash to `path` and returns its
     /// frame.
     fn visit(&mut self, ino: Ino, path: &mut String) -> Result<Option<Frame>> {
-        let inode = self.tree.inode(ino).map_err(failed)?;
+        let inode = self.tree.inode(ino)?;
         if !path.is_empty() {
             self.write_row(path, ino, &inode)?;
             path.push('/');
@@ -226,7 +226,7 @@ impl Operation for WriteInventory {
 
         let rows = if let Some(state) = &state {
             let (view, top) = state.view_of(volume, &names)?;
-            let catalog = volume.namespace.views.now().map_err(failed)?;
+            let catalog = volume.namespace.views.now()?;
             let Some(top) = top else {
                 let at = printable(&state.name);
                 return Err(not_found(format!("{display_path} did not exist at {at}")));

@@ -6,7 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-use cairnfs_base::types::error::{Result, busy, failed};
+use cairnfs_base::types::error::{Result, busy};
 use cairnfs_base::types::{ByteSize, grouped};
 use cairnfs_volume::Volume;
 use cairnfs_volume::protocol::handler::ProgressReport;
@@ -159,7 +159,7 @@ pub(crate) fn sleep_unless_closing(volume: &Volume, client: i32) -> Result<()> {
     if volume.shutdown.wait(POLL_INTERVAL) {
         return Err(busy("the volume is being unmounted"));
     }
-    let cause = Interruption::of_client(volume, client).cause().map_err(failed)?;
+    let cause = Interruption::of_client(volume, client).cause()?;
     match cause {
         Some(cause) => Err(busy(cause)),
         None => Ok(()),

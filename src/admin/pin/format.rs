@@ -3,7 +3,7 @@
 //! The replicator describes a pin as a [`ShownPin`], which has no paths; they are looked up here,
 //! for many pins at a time.
 
-use cairnfs_base::types::error::{Result, failed};
+use cairnfs_base::types::error::Result;
 use cairnfs_base::types::{Cid, Timestamp, printable_path};
 use cairnfs_replication::{ShownCopy, ShownPin, ShownRow};
 use cairnfs_volume::Volume;
@@ -36,7 +36,7 @@ pub(super) fn find_paths<'p>(
     let pins: Vec<(Cid, &mut PinDetails)> =
         pins.filter_map(|pin| Some((pin.cid.parse().ok()?, pin))).collect();
     let roots: Vec<(Cid, u64)> = pins.iter().map(|(root, pin)| (*root, pin.files)).collect();
-    let paths = volume.paths.several_paths(&roots, MAX_PATHS).map_err(failed)?;
+    let paths = volume.paths.several_paths(&roots, MAX_PATHS)?;
     for (root, pin) in pins {
         pin.paths = paths.get(&root).cloned().unwrap_or_default();
     }

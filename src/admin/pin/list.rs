@@ -7,7 +7,7 @@
 //! last pin. In tree order it is `t` followed by the position of the walk, as numbers joined by
 //! dots.
 
-use cairnfs_base::types::error::{Result, failed, usage};
+use cairnfs_base::types::error::{Result, usage};
 use cairnfs_base::types::input::cid::{is_cid_reference, parse_cid};
 use cairnfs_base::types::{BackendId, FileKind, Ino, printable};
 use cairnfs_replication::{PinFilter, PinQuery};
@@ -149,7 +149,7 @@ fn list(volume: &Volume, request: &ListPins) -> Result<PinListing> {
         return Err(cursor_error());
     }
 
-    let page = volume.replicator.list_pins(&query).map_err(failed)?;
+    let page = volume.replicator.list_pins(&query)?;
     Ok(PinListing {
         pins: page.pins.iter().map(|pin| listed_pin(None, pin)).collect(),
         examined: page.examined as u64,
@@ -168,7 +168,7 @@ fn list_file(volume: &Volume, ino: Ino, path: &[u8], query: &PinQuery) -> Result
     if let Some((root, record)) = content
         && query.may_match(&record, &plan_context)
     {
-        let planned_pins = replicator.show_pins(&[(root, record)]).map_err(failed)?;
+        let planned_pins = replicator.show_pins(&[(root, record)])?;
         for pin in planned_pins.iter().filter(|pin| query.matches(pin)) {
             pins.push(listed_pin(Some(path), pin));
         }
@@ -186,7 +186,7 @@ fn list_below(
     let (ino, _) = resolve(volume, path)?;
     let namespace = &volume.namespace;
     let replicator = &volume.replicator;
-    if namespace.inode(ino).map_err(failed)?.kind != FileKind::Directory {
+    if namespace.inode(ino)?.kind != FileKind::Directory {
         return list_file(volume, ino, path, query);
     }
 
@@ -194,7 +194,7 @@ fn list_below(
         None => TreeWalk::below(ino, path.to_vec()),
         Some(cursor) => {
             let position = position_of_cursor(cursor)?;
-            TreeWalk::resume(namespace, ino, path.to_vec(), &position).map_err(failed)?
+            TreeWalk::resume(namespace, ino, path.to_vec(), &position)?
         }
     };
 
@@ -211,7 +211,7 @@ fn list_below(
         debug_assert!(pins.len() < limit, "a full page must end the listing");
         let batch_size = PLAN_BATCH.min(limit - pins.len());
         while candidates.len() < batch_size && examined < MAX_EXAMINED {
-            let Some((path, dentry)) = walk.next(namespace).map_err(failed)? else {
+            let Some((path, dentry)) = walk.next(namespace)? else {
                 is_walk_finished = true;
                 break;
             };
@@ -229,7 +229,7 @@ fn list_below(
             }
         }
 
-        let planned_pins = replicator.show_pins(&candidates).map_err(failed)?;
+        let planned_pins = replicator.show_pins(&candidates)?;
         for (pin, path) in planned_pins.iter().zip(&paths) {
             if query.matches(pin) {
                 pins.push(listed_pin(Some(path), pin));

@@ -3,7 +3,7 @@
 //! The result is a table with a row for each entry of the requested directory. A file is counted in
 //! the column for the state of its pin.
 
-use cairnfs_base::types::error::{Result, failed};
+use cairnfs_base::types::error::Result;
 use cairnfs_base::types::{FileKind, Timestamp, printable};
 use cairnfs_metadata::{ContentRecord, PinState};
 use cairnfs_replication::machine::since;
@@ -70,7 +70,7 @@ fn count_files(
     let mut rows = Vec::<PinMapRow>::new();
     let mut previous_child = None;
     let mut entry_count = 0u64;
-    while let Some((entry_path, dentry)) = walk.next(&volume.namespace).map_err(failed)? {
+    while let Some((entry_path, dentry)) = walk.next(&volume.namespace)? {
         entry_count += 1;
         if entry_count.is_multiple_of(PROGRESS_EVERY) {
             progress(ProgressReport { what: "entries".into(), done: entry_count, total: None });

@@ -4,7 +4,7 @@
 //! persisted before the response, so it survives a restart.
 
 use cairnfs_base::types::Cid;
-use cairnfs_base::types::error::{Result, failed, usage};
+use cairnfs_base::types::error::{Result, usage};
 use cairnfs_metadata::{EventKind, PinOrder};
 use cairnfs_replication::ShownItem;
 use cairnfs_volume::lookup::known_backend;
@@ -80,7 +80,7 @@ fn list(volume: &Volume, limit: u16, after: Option<&str>) -> Result<QueueListing
         return Err(usage(text));
     }
 
-    let page = volume.replicator.list_queue(limit.into(), after.as_deref()).map_err(failed)?;
+    let page = volume.replicator.list_queue(limit.into(), after.as_deref())?;
     let pending = volume.namespace.stats().queued;
     let mut items: Vec<QueueItem> = page.items.iter().map(queue_item).collect();
     find_paths(volume, items.iter_mut().map(|item| &mut item.details))?;
@@ -122,11 +122,11 @@ fn set_queue_state(
         id.as_ref().and_then(|id| backend_table.get(id)).map(|member| member.record.clone())
     };
     match &id {
-        Some(id) => volume.namespace.set_backend_record(id, record.as_ref()).map_err(failed)?,
-        None => volume.namespace.set_queue_paused(pause).map_err(failed)?,
+        Some(id) => volume.namespace.set_backend_record(id, record.as_ref())?,
+        None => volume.namespace.set_queue_paused(pause)?,
     }
 
-    volume.namespace.engine().persist().map_err(failed)?;
+    volume.namespace.engine().persist()?;
     volume.replicator.pauses_changed();
     let subject = id.as_ref().map_or("volume", |id| id.as_str());
     let kind = if pause { EventKind::QueuePaused } else { EventKind::QueueResumed };
@@ -146,7 +146,7 @@ fn retry(
         retry_selected(volume, selectors)?
     };
 
-    volume.namespace.engine().persist().map_err(failed)?;
+    volume.namespace.engine().persist()?;
     Ok(PinsRetried { contents })
 }
 
@@ -157,8 +157,7 @@ fn retry_whole_queue(volume: &Volume, progress: &mut dyn FnMut(ProgressReport)) 
     let mut retried_count = 0u64;
     let mut after = None;
     loop {
-        let (count, next_cursor) =
-            machine.retry_page(after.as_ref(), PINS_PER_BATCH).map_err(failed)?;
+        let (count, next_cursor) = machine.retry_page(after.as_ref(), PINS_PER_BATCH)?;
         retried_count += count;
         progress(ProgressReport { what: "files requeued".into(), done: retried_count, total });
         if next_cursor.is_none() {
@@ -179,12 +178,12 @@ fn retry_selected(volume: &Volume, selectors: &[What]) -> Result<u64> {
         retried_count += 1;
         batch.push(root);
         if batch.len() >= PINS_PER_BATCH {
-            volume.replicator.retry(&std::mem::take(&mut batch)).map_err(failed)?;
+            volume.replicator.retry(&std::mem::take(&mut batch))?;
         }
         Ok(())
     })?;
 
-    volume.replicator.retry(&batch).map_err(failed)?;
+    volume.replicator.retry(&batch)?;
     Ok(retried_count)
 }
 
@@ -198,7 +197,7 @@ fn cancel(
     let mut cancelled = 0u64;
     each_pin(volume, selectors, &mut |_, root, _| {
         contents += 1;
-        if volume.replicator.machine().cancel(&root).map_err(failed)? {
+        if volume.replicator.machine().cancel(&root)? {
             cancelled += 1;
             volume.events.emit(EventKind::QueueCancelled, &root.to_string(), "");
         }
@@ -207,7 +206,7 @@ fn cancel(
     })?;
 
     volume.events.flush();
-    volume.namespace.engine().persist().map_err(failed)?;
+    volume.namespace.engine().persist()?;
     volume.replicator.wake();
     Ok(PinsCancelled { contents, cancelled })
 }

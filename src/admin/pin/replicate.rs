@@ -2,7 +2,7 @@
 //!
 //! The unit of work is the pin.
 
-use cairnfs_base::types::error::{Error, ErrorCode, Result, failed};
+use cairnfs_base::types::error::{Error, ErrorCode, Result};
 use cairnfs_base::types::{Cid, counted};
 use cairnfs_metadata::{ContentRecord, CopyRecord};
 use cairnfs_replication::CopyStatus;
@@ -52,7 +52,7 @@ impl Replication<'_> {
     /// Retries the pins of `page` and empties it. With `wait`, returns once all have ended.
     fn run_page(&mut self, page: &mut Vec<RequestedPin>, progress: Progress<'_>) -> Result<()> {
         let roots: Vec<Cid> = page.iter().map(|pin| pin.root).collect();
-        self.volume.replicator.retry(&roots).map_err(failed)?;
+        self.volume.replicator.retry(&roots)?;
         while !page.is_empty() {
             for pin in std::mem::take(page) {
                 if !self.wait {
@@ -131,7 +131,7 @@ enum TargetState {
 
 /// Returns whether the pin `root` has reached its target, or still can.
 fn target_state(volume: &Volume, root: &Cid) -> Result<TargetState> {
-    let Some(record) = volume.namespace.content(root).map_err(failed)? else {
+    let Some(record) = volume.namespace.content(root)? else {
         return Ok(TargetState::Reached);
     };
     if record.refs == 0 {
@@ -140,7 +140,7 @@ fn target_state(volume: &Volume, root: &Cid) -> Result<TargetState> {
 
     let shortfall =
         unreachable_shortfall(volume, &record).or_else(|| off_machine_shortfall(volume, &record));
-    let pins = volume.replicator.show_pins(&[(*root, record)]).map_err(failed)?;
+    let pins = volume.replicator.show_pins(&[(*root, record)])?;
     let Some(pin) = pins.into_iter().next() else { return Ok(TargetState::Reached) };
     let is_uploading = pin.copies.iter().any(|copy| {
         matches!(copy.state, CopyStatus::Wanted | CopyStatus::Queued | CopyStatus::Sending)

@@ -5,7 +5,7 @@
 //!
 //! The unit of work is the pin.
 
-use cairnfs_base::types::error::{Error, ErrorCode, Result, failed};
+use cairnfs_base::types::error::{Error, ErrorCode, Result};
 use cairnfs_base::types::{BackendId, Cid, counted};
 use cairnfs_metadata::ContentRecord;
 use cairnfs_replication::BackendState;
@@ -81,7 +81,7 @@ impl Placement<'_> {
         // Retry while the pin is in flight or the backend's queue is full; earlier requests run
         // first, and may create the replica.
         loop {
-            let current = volume.namespace.content(&root).map_err(failed)?;
+            let current = volume.namespace.content(&root)?;
             let record = current.as_ref().unwrap_or(record);
             if has_replica_on(record, id) {
                 self.already_present += 1;
@@ -120,7 +120,7 @@ impl Placement<'_> {
         for upload in std::mem::take(&mut self.in_flight) {
             // Read in this order, so that an upload that ends in between does not count as failed.
             let is_busy = self.volume.replicator.machine().is_busy(&upload.root);
-            let record = self.volume.namespace.content(&upload.root).map_err(failed)?;
+            let record = self.volume.namespace.content(&upload.root)?;
             match record.filter(|record| !has_replica_on(record, self.id)) {
                 // The backend has the replica, or the pin no longer exists.
                 None => self.uploaded += 1,
@@ -143,7 +143,7 @@ impl Placement<'_> {
     /// Explains an upload that ended without a replica. A pin at its target has no queue row to
     /// record the error, so the backend's last error is the fallback.
     fn failure_cause(&self, root: &Cid, record: &ContentRecord) -> Result<String> {
-        let row = self.volume.namespace.queue_row(root).map_err(failed)?;
+        let row = self.volume.namespace.queue_row(root)?;
         let backend =
             self.volume.registry.statuses().into_iter().find(|status| status.id == *self.id);
         let causes = [

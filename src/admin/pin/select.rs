@@ -5,7 +5,7 @@
 
 use std::collections::HashSet;
 
-use cairnfs_base::types::error::{Error, ErrorCode, Result, failed, usage};
+use cairnfs_base::types::error::{Error, ErrorCode, Result, usage};
 use cairnfs_base::types::input::cid::parse_cid;
 use cairnfs_base::types::{Cid, FileKind, Ino, cid};
 use cairnfs_metadata::ContentRecord;
@@ -24,10 +24,10 @@ pub(crate) fn content_of(volume: &Volume, ino: Ino) -> Result<Option<(Cid, Conte
     let inode = match volume.namespace.inode(ino) {
         // The file was removed concurrently.
         Err(cairnfs_metadata::MetadataError::NotFound) => return Ok(None),
-        inode => inode.map_err(failed)?,
+        inode => inode?,
     };
     let Some(root) = inode.protected_content() else { return Ok(None) };
-    let record = volume.namespace.content(&root).map_err(failed)?;
+    let record = volume.namespace.content(&root)?;
     Ok(record.map(|record| (root, record)))
 }
 
@@ -36,7 +36,7 @@ pub fn find_pin(volume: &Volume, text: &str) -> Result<(Cid, ContentRecord)> {
     let root = parse_cid(text).map_err(usage)?.narrow();
     let root = stored_cid_version(volume, root)?;
     let not_found = |text: String| Error::new(ErrorCode::NotFound, text);
-    match volume.namespace.content(&root).map_err(failed)? {
+    match volume.namespace.content(&root)? {
         Some(record) if record.refs > 0 => Ok((root, record)),
         Some(_) => Err(not_found(format!(
             "{root} is no longer pinned: no file references it, and `cairn gc` will collect it"
@@ -53,7 +53,7 @@ pub fn find_pin(volume: &Volume, text: &str) -> Result<(Cid, ContentRecord)> {
 pub(crate) fn stored_cid_version(volume: &Volume, root: Cid) -> Result<Cid> {
     let alias = (root.codec() == cid::DAG_PB).then(|| cid::raw_alias(&root));
     for candidate in [Some(root), cid::other_version(&root), alias].into_iter().flatten() {
-        if volume.namespace.content(&candidate).map_err(failed)?.is_some() {
+        if volume.namespace.content(&candidate)?.is_some() {
             return Ok(candidate);
         }
     }
@@ -75,7 +75,7 @@ pub(super) fn each_pin(
         }
     }
 
-    let paths = volume.paths.paths(roots_named_by_cid).map_err(failed)?;
+    let paths = volume.paths.paths(roots_named_by_cid)?;
     let mut visited = HashSet::new();
     let mut files = 0;
     each_content(volume, selectors, &mut |label, root, record| {
@@ -111,7 +111,7 @@ pub(crate) fn each_content(
     visit: &mut dyn FnMut(&str, Cid, ContentRecord) -> Result<()>,
 ) -> Result<()> {
     if selectors.iter().any(|selector| matches!(selector, What::Path(_))) {
-        volume.vfs.commit_all().map_err(failed)?;
+        volume.vfs.commit_all()?;
     }
 
     for selector in selectors {
@@ -129,13 +129,13 @@ pub(crate) fn each_content(
             visit(&display_path(path), root, record)?;
         }
 
-        let kind = volume.namespace.inode(ino).map_err(failed)?.kind;
+        let kind = volume.namespace.inode(ino)?.kind;
         if kind != FileKind::Directory {
             continue;
         }
 
         let mut walk = TreeWalk::below(ino, path.clone());
-        while let Some((path, dentry)) = walk.next(&volume.namespace).map_err(failed)? {
+        while let Some((path, dentry)) = walk.next(&volume.namespace)? {
             if !matches!(dentry.kind, FileKind::File | FileKind::Directory) {
                 continue;
             }

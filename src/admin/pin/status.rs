@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use cairnfs_base::types::FileKind;
-use cairnfs_base::types::error::{Result, failed};
+use cairnfs_base::types::error::Result;
 use cairnfs_metadata::{CopyState, PinState};
 use cairnfs_replication::machine::CopyCounts;
 use cairnfs_volume::Volume;
@@ -148,7 +148,7 @@ fn selected_pins(
             pins.push(SelectedPin::empty(path, false));
             continue;
         };
-        for pin in volume.replicator.show_pins(&[content]).map_err(failed)? {
+        for pin in volume.replicator.show_pins(&[content])? {
             pins.push(SelectedPin::Stored(Box::new(listed_pin(path.map(Vec::as_slice), &pin))));
         }
     }

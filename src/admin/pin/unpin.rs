@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, HashSet};
 use std::ops::ControlFlow;
 
-use cairnfs_base::types::error::{Error, Result, busy, failed, usage};
+use cairnfs_base::types::error::{Error, Result, busy, usage};
 use cairnfs_base::types::{Cid, Ino};
 use cairnfs_metadata::{ContentRecord, EventKind};
 use cairnfs_volume::lookup::resolve;
@@ -62,7 +62,7 @@ fn unpin(volume: &Volume, request: &Unpin, progress: Progress<'_>) -> Result<Pin
     let located_files = locate_files(volume, &roots, &files_by_root)?;
 
     selected_inodes.extend(files_by_root.values().flatten());
-    volume.vfs.commit_all().map_err(failed)?;
+    volume.vfs.commit_all()?;
     let effect = UnpinEffect::predict(volume, &selected_inodes, UNPINNED_POLICY, progress)?;
     let mut unpinned = Vec::new();
     for selector in selectors {
@@ -82,7 +82,7 @@ fn unpin(volume: &Volume, request: &Unpin, progress: Progress<'_>) -> Result<Pin
         let mut report = |done| {
             progress(ProgressReport { what: "files updated".into(), done, total: None });
         };
-        volume.vfs.converge(Ino::ROOT, &mut report).map_err(failed)?;
+        volume.vfs.converge(Ino::ROOT, &mut report)?;
     }
 
     Ok(PinsUnpinned {
@@ -147,7 +147,7 @@ fn locate_files(
         let count_before = located_files.len();
         for ino in files_by_root.get(root).into_iter().flatten() {
             // An unlinked open file has no path and disappears on close.
-            if let Some(path) = volume.namespace.path_of(*ino).map_err(failed)? {
+            if let Some(path) = volume.namespace.path_of(*ino)? {
                 located_files.push(LocatedFile { root: *root, path });
             }
         }
@@ -189,7 +189,7 @@ fn find_files(
     }
 
     // Commit first: a file with pending writes may no longer have its recorded CID.
-    volume.vfs.commit_all().map_err(failed)?;
+    volume.vfs.commit_all()?;
     let mut match_count = 0;
     let mut scanned_count = 0u64;
     each_file_of_all(volume, &mut |ino, root| {
@@ -220,7 +220,7 @@ fn still_referenced_error(
     root: &Cid,
     files_by_root: &BTreeMap<Cid, Vec<Ino>>,
 ) -> Result<Error> {
-    let refs = volume.namespace.content(root).map_err(failed)?.map_or(0, |record| record.refs);
+    let refs = volume.namespace.content(root)?.map_or(0, |record| record.refs);
     let mut paths = Vec::new();
     for ino in files_by_root.get(root).into_iter().flatten().take(MAX_LISTED_PATHS) {
         if let Ok(Some(path)) = volume.namespace.path_of(*ino) {
@@ -295,7 +295,7 @@ fn unpin_path(
         })?;
     }
 
-    let previous_rule = volume.namespace.inode(ino).map_err(failed)?.policy;
+    let previous_rule = volume.namespace.inode(ino)?.policy;
     if !dry_run {
         rules::set_path(volume, path, UNPINNED_POLICY, progress)?;
         record_event(volume, EventKind::PinRemoved, &text, "");

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cairnfs_base::content::is_self_contained;
-use cairnfs_base::types::error::{Error, ErrorCode, Result, damaged, failed, usage};
+use cairnfs_base::types::error::{Error, ErrorCode, Result, damaged, usage};
 use cairnfs_base::types::{BackendId, Cid, Timestamp, counted, grouped};
 use cairnfs_metadata::{ContentRecord, CopyState};
 use cairnfs_replication::machine::{Job, Outcome, since};
@@ -397,10 +397,10 @@ fn tally_if_finished(
     pending: &PendingVerification,
     tally: &mut VerificationTally,
 ) -> Result<bool> {
-    let Some(record) = volume.namespace.content(&pending.root).map_err(failed)? else {
+    let Some(record) = volume.namespace.content(&pending.root)? else {
         return Ok(true);
     };
-    let row = volume.namespace.queue_row(&pending.root).map_err(failed)?;
+    let row = volume.namespace.queue_row(&pending.root)?;
     let outcomes = volume.replicator.machine().seen_of(&pending.root);
 
     // Do not wait for a repair that is deferred or stuck.

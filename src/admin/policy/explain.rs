@@ -40,7 +40,7 @@ impl Operation for ExplainPolicy {
 
         let definitions = policies.definitions();
         for ((ancestor, text), (policy, problem)) in path_rules.iter().zip(&resolved.steps) {
-            let from = volume.namespace.path_of(*ancestor).map_err(failed)?.unwrap_or_default();
+            let from = volume.namespace.path_of(*ancestor)?.unwrap_or_default();
             let (name, _) = split_rule(text);
             let definition = name.and_then(|name| definitions.get(name));
             let on_path = Some(PathRule {
@@ -54,8 +54,7 @@ impl Operation for ExplainPolicy {
 
         let plan = volume
             .replicator
-            .explain(info.inode.content.as_ref().zip(info.content.as_ref()), &resolved.policy)
-            .map_err(failed)?;
+            .explain(info.inode.content.as_ref().zip(info.content.as_ref()), &resolved.policy)?;
         let content =
             info.content.as_ref().map(|record| content_policies(volume, &info.link.cid, record));
 

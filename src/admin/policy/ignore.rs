@@ -52,19 +52,19 @@ fn not_relative(pattern: &str) -> Error {
 
 /// Returns whether a path exists, and is ignored.
 pub(crate) fn is_ignored_path(volume: &Volume, names: &[Name]) -> Result<bool> {
-    let now = volume.namespace.views.now().map_err(failed)?;
-    let Some(ino) = now.resolve(Ino::ROOT, names).map_err(failed)? else { return Ok(false) };
-    Ok(now.inode(ino).map_err(failed)?.is_ignored)
+    let now = volume.namespace.views.now()?;
+    let Some(ino) = now.resolve(Ino::ROOT, names)? else { return Ok(false) };
+    Ok(now.inode(ino)?.is_ignored)
 }
 
 fn path_of(volume: &Volume, folder: Ino) -> Result<String> {
-    Ok(printable_path(&volume.namespace.path_of(folder).map_err(failed)?.unwrap_or_default()))
+    Ok(printable_path(&volume.namespace.path_of(folder)?.unwrap_or_default()))
 }
 
 /// Returns the rule that makes a path ignored, as in "`*.o` in /src".
 pub(crate) fn describe_rule_for(volume: &Volume, path: &[u8]) -> Result<String> {
     let (names, _) = split_path(path)?;
-    Ok(match volume.namespace.ignored.rule_for(&names).map_err(failed)? {
+    Ok(match volume.namespace.ignored.rule_for(&names)? {
         Some(IgnoreRule { folder, pattern, .. }) => {
             format!("`{}` in {}", shown_pattern(&pattern), path_of(volume, folder)?)
         }
@@ -100,15 +100,15 @@ fn describe(
 
 impl Operation for ListIgnoreRules {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<IgnoreRules> {
-        volume.vfs.settle_ignored().map_err(failed)?;
-        let rules = volume.namespace.ignored.rules().map_err(failed)?;
+        volume.vfs.settle_ignored()?;
+        let rules = volume.namespace.ignored.rules()?;
         Ok(IgnoreRules { rules: describe(volume, &rules, &survey(volume, &rules)?, &[])? })
     }
 }
 
 fn resolve_folder(volume: &Volume, path: &[u8]) -> Result<Ino> {
     let (ino, path) = resolve(volume, path)?;
-    if ino.is_frozen() || volume.namespace.inode(ino).map_err(failed)?.kind != FileKind::Directory {
+    if ino.is_frozen() || volume.namespace.inode(ino)?.kind != FileKind::Directory {
         return Err(usage(format!("{path} is not a directory of the present tree")));
     }
     Ok(ino)
@@ -192,7 +192,7 @@ fn apply(volume: &Volume, rules: Vec<IgnoreRule>, top: Ino, ends_protection: boo
     let applied = vfs.set_ignore_rules(rules, top);
     if ends_protection {
         let points = &volume.namespace.points;
-        points.mark_judged(points.list().last_number).map_err(failed)?;
+        points.mark_judged(points.list().last_number)?;
     }
     applied.map_err(failure)?;
     volume.checkpointer.write_local().map(drop).map_err(failed)
@@ -212,8 +212,8 @@ impl Operation for ChangeIgnoreRules {
         }
 
         let _exclusive = volume.vfs.lock_ignore_rules();
-        volume.vfs.settle_ignored().map_err(failed)?;
-        let old = volume.namespace.ignored.rules().map_err(failed)?;
+        volume.vfs.settle_ignored()?;
+        let old = volume.namespace.ignored.rules()?;
         let NewRules { rules, top } = NewRules::of(volume, &self, &old)?;
 
         let selections = survey(volume, &rules)?;

@@ -4,7 +4,7 @@
 
 use std::collections::HashSet;
 
-use cairnfs_base::types::error::{Result, busy, failed};
+use cairnfs_base::types::error::{Result, busy};
 use cairnfs_base::types::{Cid, Ino, Timestamp, counted};
 use cairnfs_metadata::{ContentRecord, PinState};
 use cairnfs_replication::machine::{Content, DomainSet, Job, Locations, Standing, forecast};
@@ -128,7 +128,7 @@ impl<'v> Effect<'v> {
     }
 
     fn into_preview(self) -> Result<PolicyPreview> {
-        let paths = self.volume.paths.paths(self.leaving_examples).map_err(failed)?;
+        let paths = self.volume.paths.paths(self.leaving_examples)?;
         let mut paths_leaving_backends: Vec<String> = paths.into_values().collect();
         paths_leaving_backends.sort_unstable();
         Ok(PolicyPreview { paths_leaving_backends, ..self.preview })
@@ -156,8 +156,7 @@ pub(super) fn preview_policies(
     let mut effect = Effect::new(volume, policy);
     let mut cursor = None;
     loop {
-        let page =
-            volume.namespace.contents_page(cursor.as_ref(), PINS_PER_PAGE).map_err(failed)?;
+        let page = volume.namespace.contents_page(cursor.as_ref(), PINS_PER_PAGE)?;
         let Some((last, _)) = page.last() else { break };
         cursor = Some(*last);
 

@@ -86,7 +86,7 @@ impl<'c> RuleChange<'c> {
         for top in self.selected_inodes {
             each_file(self.volume, *top, &mut |ino, root| {
                 let NewPolicy { policy, outermost } = self.policy_of(ino)?;
-                let record = namespace.content(&root).map_err(failed)?;
+                let record = namespace.content(&root)?;
                 let Some(record) = record else { return Ok(ControlFlow::Continue(())) };
                 // A file below several of the paths is counted for the outermost one.
                 if outermost.is_some_and(|outermost| outermost != *top) {
@@ -112,7 +112,7 @@ impl<'c> RuleChange<'c> {
 
         self.include_other_files(&mut shared)?;
         for (root, pin) in &shared {
-            if let Some(record) = namespace.content(root).map_err(failed)? {
+            if let Some(record) = namespace.content(root)? {
                 let content = Content { root, record: &record, policy: &pin.policy };
                 visit(&AffectedPin { content, files: pin.selected_files });
             }
@@ -143,7 +143,7 @@ impl<'c> RuleChange<'c> {
             let inode = match self.volume.namespace.inode(ancestor) {
                 // An inode that was removed concurrently contributes no rules.
                 Err(MetadataError::NotFound) => break,
-                inode => inode.map_err(failed)?,
+                inode => inode?,
             };
             if self.selected_inodes.contains(&ancestor) {
                 outermost = Some(ancestor);

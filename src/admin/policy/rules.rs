@@ -159,7 +159,7 @@ impl VolumePolicies {
     /// Fails if these policies would invalidate the rule of a path.
     fn checked(self, volume: &Volume) -> Result<Self> {
         let objection = volume.replicator.objection_to_policies(&self.tried(volume)?);
-        match objection.map_err(failed)? {
+        match objection? {
             Some(objection) => Err(usage(objection)),
             None => Ok(self),
         }
@@ -253,11 +253,10 @@ pub(crate) fn set_volume(
     apply_policies(volume, &policy, &definitions).map_err(usage)?;
     volume.policy.write().clone_from(&policy);
     volume.vfs.set_policy(mount_policy);
-    let contents =
-        volume.vfs.converge(Ino::ROOT, &mut progress_reporter(progress)).map_err(failed)?;
+    let contents = volume.vfs.converge(Ino::ROOT, &mut progress_reporter(progress))?;
 
     // Replan unreferenced pins too.
-    volume.replicator.replan().map_err(failed)?;
+    volume.replicator.replan()?;
     record_applied(volume, &policy)?;
     record_event(volume, EventKind::PolicySet, "volume", &policy.to_string());
 
@@ -323,7 +322,7 @@ pub(crate) fn define(volume: &Volume, name: &str, text: &str) -> Result<DefinedP
     apply_policies(volume, &policy, &definitions).map_err(usage)?;
     volume.vfs.definitions_changed();
 
-    let contents = volume.replicator.replan().map_err(failed)?;
+    let contents = volume.replicator.replan()?;
     record_applied(volume, &policy)?;
     record_event(volume, EventKind::PolicySet, &format!("[policies] {name}"), text);
     Ok(DefinedPolicy {
@@ -376,7 +375,7 @@ fn remove(volume: &Volume, name: &str) -> Result<()> {
 
 /// Deletes a named policy from `cairn.toml`, unless a path uses it.
 fn delete_if_unused(volume: &Volume, name: &str) -> Result<()> {
-    let Some(paths) = volume.replicator.paths_using_policy(name).map_err(failed)? else {
+    let Some(paths) = volume.replicator.paths_using_policy(name)? else {
         return Config::set_definition(&volume.dir, name, None).map_err(failed);
     };
     Err(busy(format!(

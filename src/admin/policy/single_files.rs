@@ -6,7 +6,7 @@
 
 use std::ops::ControlFlow;
 
-use cairnfs_base::types::error::{Result, failed, usage};
+use cairnfs_base::types::error::{Result, usage};
 use cairnfs_base::types::{FileKind, Ino, printable_path};
 use cairnfs_replication::{PolicyBook, single_file_refusal, split_rule};
 use cairnfs_volume::Volume;
@@ -20,12 +20,12 @@ pub(crate) const WARNING_START: &str =
 const MAX_LISTED_PATHS: usize = 10;
 
 fn path_of(volume: &Volume, ino: Ino) -> Result<String> {
-    Ok(printable_path(&volume.namespace.path_of(ino).map_err(failed)?.unwrap_or_default()))
+    Ok(printable_path(&volume.namespace.path_of(ino)?.unwrap_or_default()))
 }
 
 /// Returns the warning for `cairn status` that names the files with such a rule, if there are any.
 pub(crate) fn status_warning(volume: &Volume) -> Result<Option<String>> {
-    let files = volume.vfs.files_excluded_alone().map_err(failed)?;
+    let files = volume.vfs.files_excluded_alone()?;
     if files.is_empty() {
         return Ok(None);
     }
@@ -50,15 +50,15 @@ pub(super) fn check_definition(volume: &Volume, proposed: &PolicyBook, name: &st
         }
         ControlFlow::Continue(())
     });
-    scanned.map_err(failed)?;
+    scanned?;
 
     let base = proposed.base();
     for ino in files {
         // The file may have been deleted since the scan.
-        if volume.namespace.tree.linked_inode(ino).map_err(failed)?.is_none() {
+        if volume.namespace.tree.linked_inode(ino)?.is_none() {
             continue;
         }
-        let rules = volume.vfs.rules_at(ino).map_err(failed)?;
+        let rules = volume.vfs.rules_at(ino)?;
         let rules: Vec<String> = rules.into_iter().map(|(_, rule)| rule).collect();
         let Some((_, directory_rules)) = rules.split_last() else { continue };
 

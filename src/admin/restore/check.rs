@@ -14,7 +14,7 @@ use cairnfs_archive::copy::node::Node;
 use cairnfs_archive::copy::rules::{NewerNames, choice_needed, describe_mixture, files_in_use};
 use cairnfs_archive::copy::source::{FileData, expect_all};
 use cairnfs_base::runtime::Writers;
-use cairnfs_base::types::error::{Result, failed};
+use cairnfs_base::types::error::Result;
 use cairnfs_base::types::{Ino, Name};
 use cairnfs_metadata::TreeView;
 
@@ -151,7 +151,7 @@ fn examine_data(plan: &Plan<'_>, planned: &Planned, interruption: &Interruption)
         // A backup can repair an equal file. In a folder, none is downloaded just to find that out.
         (Change::Same { new, .. }, _) if plan.has_own_data => {
             let Some(content) = new.data() else { return Ok(()) };
-            let record = plan.volume.namespace.content(&content.root).map_err(failed)?;
+            let record = plan.volume.namespace.content(&content.root)?;
             let is_examined =
                 planned.below_top.is_empty() || record.is_some_and(|record| record.is_here());
             if is_examined && !is_readable(&VolumeData::of(plan.volume), new, interruption)? {

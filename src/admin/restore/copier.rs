@@ -7,7 +7,7 @@ use cairnfs_archive::backup::error::catch_damage;
 use cairnfs_archive::backup::manifest::Problems;
 use cairnfs_archive::copy::node::Node;
 use cairnfs_archive::copy::saved::Subtree;
-use cairnfs_base::types::error::{Result, failed};
+use cairnfs_base::types::error::Result;
 use cairnfs_base::types::{Ino, Name};
 use cairnfs_metadata::{Restoration, TreeCounts, TreeView};
 use cairnfs_replication::Policy;
@@ -44,7 +44,7 @@ pub(crate) fn keep_policy(
     earlier: &Policy,
     parent: Ino,
 ) -> Result<()> {
-    if let Some(rule) = volume.vfs.rule_to_keep(earlier, parent, &node.policy).map_err(failed)? {
+    if let Some(rule) = volume.vfs.rule_to_keep(earlier, parent, &node.policy)? {
         node.policy = rule;
     }
     Ok(())
@@ -98,9 +98,9 @@ impl Copier<'_> {
         };
 
         // If only the attributes differ, the file is as readable afterwards as it is now.
-        let inode = view.inode(ino).map_err(failed)?;
+        let inode = view.inode(ino)?;
         if !new.is_some_and(|new| old.top.has_content_of(new))
-            && restoration.skips(&volume.namespace.deltas, ino, &inode).map_err(failed)?
+            && restoration.skips(&volume.namespace.deltas, ino, &inode)?
         {
             return Ok(false);
         }
@@ -145,7 +145,7 @@ impl Copier<'_> {
         };
         // A file's cached link count may predate the hard links that the restore has added to it.
         for ino in restoration.links.values() {
-            self.volume.vfs.invalidate_attributes(*ino).map_err(failed)?;
+            self.volume.vfs.invalidate_attributes(*ino)?;
         }
 
         report.lost_files += restoration.lost_files;
@@ -153,10 +153,10 @@ impl Copier<'_> {
         report.unreachable_backends =
             restoration.unreachable_backends.iter().map(ToString::to_string).collect();
         for ino in &restoration.first_lost {
-            let path = match view.path_below(top, *ino).map_err(failed)? {
+            let path = match view.path_below(top, *ino)? {
                 Some(below) => Some([names, &below].concat()),
                 // A file with hard links may know only its parent elsewhere.
-                None => view.path_of(*ino).map_err(failed)?,
+                None => view.path_of(*ino)?,
             };
             report.lost.extend(path.as_ref().map(path_of));
         }

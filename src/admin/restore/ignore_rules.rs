@@ -39,19 +39,19 @@ impl BeforeRestore {
             return Ok(None);
         }
         self.copy_rules(volume, earlier, destination)?;
-        volume.vfs.settle_ignored().map_err(failed)?;
+        volume.vfs.settle_ignored()?;
         if volume.namespace.stats().ignored_files <= self.ignored_files {
             return Ok(None);
         }
 
-        let now = volume.namespace.views.now().map_err(failed)?;
+        let now = volume.namespace.views.now()?;
         let mut count = 0;
         each_below(earlier.subtree().tree, &earlier.node, &mut |below, node| {
-            let ino = now.resolve(Ino::ROOT, &[destination, below].concat()).map_err(failed)?;
+            let ino = now.resolve(Ino::ROOT, &[destination, below].concat())?;
             if let Some(ino) =
                 ino.filter(|ino| *ino >= self.first_new_inode && !node.is_directory())
             {
-                count += u64::from(now.inode(ino).map_err(failed)?.is_ignored);
+                count += u64::from(now.inode(ino)?.is_ignored);
             }
             Ok(())
         })?;
@@ -70,19 +70,19 @@ impl BeforeRestore {
         let Some(top) = earlier.node.inode else { return Ok(()) };
 
         let _exclusive = volume.vfs.lock_ignore_rules();
-        let now = volume.namespace.views.now().map_err(failed)?;
-        let mut rules = volume.namespace.ignored.rules().map_err(failed)?;
-        let former_rules = volume.namespace.ignored.former_rules().map_err(failed)?;
+        let now = volume.namespace.views.now()?;
+        let mut rules = volume.namespace.ignored.rules()?;
+        let former_rules = volume.namespace.ignored.former_rules()?;
 
         let mut copies = Vec::new();
         let of_folders = former_rules.iter().chain(&rules).filter(|rule| rule.folder != Ino::ROOT);
         for rule in of_folders {
             let saved = rule.folder.in_tree_of(top);
-            if view.find_inode(saved).map_err(failed)?.is_none_or(|inode| inode.nlink == 0) {
+            if view.find_inode(saved)?.is_none_or(|inode| inode.nlink == 0) {
                 continue;
             }
-            let Some(below) = view.path_below(top, saved).map_err(failed)? else { continue };
-            let copy = now.resolve(Ino::ROOT, &[destination, &below].concat()).map_err(failed)?;
+            let Some(below) = view.path_below(top, saved)? else { continue };
+            let copy = now.resolve(Ino::ROOT, &[destination, &below].concat())?;
             let copy = copy.filter(|copy| *copy >= self.first_new_inode);
             copies.extend(copy.map(|folder| IgnoreRule { folder, ..rule.clone() }));
         }

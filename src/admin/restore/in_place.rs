@@ -195,7 +195,7 @@ impl InPlace<'_, '_> {
                     .map_err(|error| vfs_failure(error, &path_of(names)))?;
             }
             // So does the mode, so that restored files are never more exposed than before.
-            entered.is_changed = vfs.restrict_directory_to(ino, &attributes).map_err(failed)?;
+            entered.is_changed = vfs.restrict_directory_to(ino, &attributes)?;
         }
 
         self.ancestors.push(std::mem::replace(&mut self.directory, entered));
@@ -247,7 +247,7 @@ impl InPlace<'_, '_> {
         let mut is_protected =
             match self.plan.volume.namespace.tree.permit_entry_change(parent, name) {
                 Err(MetadataError::NotPermitted(_)) => true,
-                permitted => permitted.map(|()| false).map_err(failed)?,
+                permitted => permitted.map(|()| false)?,
             };
         if let Some(new) = new {
             each_below(self.current, new, &mut |_, node| {
@@ -336,22 +336,22 @@ fn replace(
     entry: &EntryPath,
 ) -> Result<()> {
     let volume = plan.volume;
-    let (ino, copy) = volume.vfs.lookup(entry.parent, hidden).map_err(failed)?;
+    let (ino, copy) = volume.vfs.lookup(entry.parent, hidden)?;
     if copy.kind == FileKind::Directory || new.is_directory() {
         editor.remove_all(volume, entry, new.kind)?;
     }
 
     // The mount refuses to rename an immutable or append-only file, so the flags are set afterwards.
-    let view = volume.namespace.views.now().map_err(failed)?;
-    let flags = Node::load(&view, ino).map_err(failed)?.flags();
-    volume.vfs.set_inode_flags(ino, InodeFlags::default()).map_err(failed)?;
+    let view = volume.namespace.views.now()?;
+    let flags = Node::load(&view, ino)?.flags();
+    volume.vfs.set_inode_flags(ino, InodeFlags::default())?;
     let mut result = editor.replace(volume, hidden, entry);
     // Like any save, the rename has passed on the rule of the file that it replaced.
     if result.is_ok() && copy.policy.is_empty() && !new.policy.is_empty() {
         result = volume.vfs.restore_rule(ino, "").map_err(failed);
     }
     if !flags.is_empty() {
-        volume.vfs.set_inode_flags(ino, flags).map_err(failed)?;
+        volume.vfs.set_inode_flags(ino, flags)?;
     }
     result
 }

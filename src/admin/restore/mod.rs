@@ -20,7 +20,7 @@ pub(crate) mod preview;
 use std::cell::RefCell;
 
 use cairnfs_archive::copy::rules::{NewerNames, cannot_delete};
-use cairnfs_base::types::error::{Error, Result, failed, usage};
+use cairnfs_base::types::error::{Error, Result, usage};
 use cairnfs_base::types::input::time::parse_time;
 use cairnfs_base::types::{Name, Timestamp};
 use cairnfs_metadata::{EventKind, PointKind, Restoration};
@@ -94,7 +94,7 @@ impl<'d> Destination<'d> {
 /// Returns the name of a restore point that has the current tree, with which a restore can be
 /// undone. Creates one, unless nothing has changed since the newest.
 fn ensure_undo_point(volume: &Volume) -> Result<String> {
-    if volume.vfs.unchanged_point_state().map_err(failed)?.is_some()
+    if volume.vfs.unchanged_point_state()?.is_some()
         && let Some(newest) = volume.namespace.points.list().all.last()
     {
         return Ok(newest.name());
@@ -145,7 +145,7 @@ pub(crate) fn restore(
     let interruption = Interruption::of_client(volume, client);
     let references = references_to(volume, earlier, &interruption, names)?;
 
-    volume.vfs.settle_ignored().map_err(failed)?;
+    volume.vfs.settle_ignored()?;
     let plan = destination.plan(volume, earlier)?;
     if destination.is_new {
         resolve_new_entry(volume, &joined(names))?;
@@ -159,7 +159,7 @@ pub(crate) fn restore(
     // Bringing names back from the trash works even where no restore point can be made.
     let is_from_trash = matches!(earlier.open.state.source, Source::Trash(_));
     // No restore point could bring an ignored path back.
-    let is_ignored = plan.is_of_ignored_path(&volume.namespace.views.now().map_err(failed)?)?;
+    let is_ignored = plan.is_of_ignored_path(&volume.namespace.views.now()?)?;
     let needs_undo = !(destination.is_new || is_ignored || (is_from_trash && plan.only_deleted));
     let mut report = RestoredPath {
         path: path_of(names),
@@ -187,7 +187,7 @@ pub(crate) fn restore(
     let result = in_place::apply(&plan, &editor, parents.directory, copier, &mut report);
     // Even a failed restore may have replaced files, which is not a mass change either.
     if result.is_err() || report.replaced + report.removed > 0 {
-        excuse_losses(&volume.namespace).map_err(failed)?;
+        excuse_losses(&volume.namespace)?;
     }
     // Even a failed restore may have made folders, which a second attempt would not give their rules.
     let ignored_note = before.conclude(volume, earlier, names);
@@ -198,7 +198,7 @@ pub(crate) fn restore(
     }
 
     parents.restore_times(volume)?;
-    volume.namespace.engine().persist().map_err(failed)?;
+    volume.namespace.engine().persist()?;
     if let Some(undo) = &report.undo {
         let detail = format!("before {} was restored from {}", report.path, report.from.name);
         record_event(volume, EventKind::SnapshotCreated, undo, &detail);

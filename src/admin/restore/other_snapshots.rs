@@ -29,7 +29,7 @@ struct SavedTree {
 
 fn saved_trees(volume: &Volume) -> Result<Vec<SavedTree>> {
     let mut trees = Vec::new();
-    for (name, _, note) in volume.namespace.snapshots().map_err(failed)? {
+    for (name, _, note) in volume.namespace.snapshots()? {
         let folder = Ino::SNAPSHOTS;
         trees.push(SavedTree { folder, name, path: note.path, created: note.created });
     }
@@ -92,7 +92,7 @@ fn copy_snapshot(
     let (top, _) = source.vfs.lookup(tree.folder, &tree.name).map_err(failure)?;
     // The cut rebuilds the files that a restore point stores as deltas.
     let cut = source.vfs.cut(top).map_err(failure)?;
-    let top = Node::load(&cut.view, top).map_err(failed)?;
+    let top = Node::load(&cut.view, top)?;
     let data = VolumeData::of_unmounted(source);
     let original = Subtree { tree: &cut.view, data: &data, top, path: Vec::new() };
     let parent = nearest_parent(volume, &tree.path)?;
@@ -100,7 +100,7 @@ fn copy_snapshot(
     let mut staging = StagingName::new(parent);
     staging.with_hidden_name(volume, |hidden| {
         copy_whole(volume, &original, parent, hidden, interruption)?;
-        let copy = volume.namespace.lookup(parent, hidden).map_err(failed)?.ino;
+        let copy = volume.namespace.lookup(parent, hidden)?.ino;
         // A later sync of the live tree would not wait for this data.
         volume.vfs.sync_with(copy, &|| {}, &mut |_, _| {}).map_err(failure)?;
 
@@ -162,11 +162,11 @@ fn nearest_parent(volume: &Volume, path: &str) -> Result<Ino> {
     let (mut names, _) = split_path(path.as_bytes())?;
     names.pop();
 
-    let view = volume.namespace.views.now().map_err(failed)?;
+    let view = volume.namespace.views.now()?;
     let mut parent = Ino::ROOT;
     for name in names {
-        match view.resolve(parent, &[name]).map_err(failed)? {
-            Some(ino) if view.inode(ino).map_err(failed)?.kind == FileKind::Directory => {
+        match view.resolve(parent, &[name])? {
+            Some(ino) if view.inode(ino)?.kind == FileKind::Directory => {
                 parent = ino;
             }
             _ => break,

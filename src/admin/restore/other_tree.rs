@@ -48,7 +48,7 @@ pub(crate) fn adopt_state(context: Context<'_>, source: &Volume) -> Result<Vec<S
         let snapshots = copy_snapshots(volume, source, &interruption);
         copy_quotas(volume, source).map(|()| snapshots)
     });
-    excuse_losses(&volume.namespace).map_err(failed)?;
+    excuse_losses(&volume.namespace)?;
     let snapshots = result?;
 
     // This precedes the error of a snapshot, after which the user may discard the other side.
@@ -77,16 +77,16 @@ fn copy_policies(volume: &Volume, source: &Volume, progress: Progress<'_>) -> Re
 }
 
 fn remove_quotas(volume: &Volume) -> Result<()> {
-    for quota in volume.namespace.quota_meter.quotas_below(Ino::ROOT).map_err(failed)? {
-        volume.vfs.remove_quota(quota.ino).map_err(failed)?;
+    for quota in volume.namespace.quota_meter.quotas_below(Ino::ROOT)? {
+        volume.vfs.remove_quota(quota.ino)?;
     }
     Ok(())
 }
 
 /// Sets each quota of `source` on the directory with the same path.
 fn copy_quotas(volume: &Volume, source: &Volume) -> Result<()> {
-    for quota in source.namespace.quota_meter.count_quotas_below(Ino::ROOT).map_err(failed)? {
-        let Some(path) = source.namespace.path_of(quota.ino).map_err(failed)? else { continue };
+    for quota in source.namespace.quota_meter.count_quotas_below(Ino::ROOT)? {
+        let Some(path) = source.namespace.path_of(quota.ino)? else { continue };
         let (ino, shown) = resolve(volume, &path)?;
         volume.vfs.set_quota(ino, quota.limits).map_err(|error| vfs_failure(error, &shown))?;
     }
@@ -100,8 +100,8 @@ fn replace_tree(
     mountpoint: Option<&Path>,
     interruption: &Interruption,
 ) -> Result<()> {
-    let view = source.namespace.views.now().map_err(failed)?;
-    let top = Node::load(&view, Ino::ROOT).map_err(failed)?;
+    let view = source.namespace.views.now()?;
+    let top = Node::load(&view, Ino::ROOT)?;
     let plan = Plan {
         volume,
         source: Subtree {

@@ -1,7 +1,7 @@
 //! Recreates the directories above a restored path that no longer exist.
 
 use cairnfs_archive::copy::node::Node;
-use cairnfs_base::types::error::{Result, failed};
+use cairnfs_base::types::error::Result;
 use cairnfs_base::types::{FileKind, Ino, Name};
 use cairnfs_metadata::{MetadataError, NewNode, SetAttributes};
 use cairnfs_vfs::VfsError;
@@ -94,7 +94,7 @@ impl<'p> Parents<'p> {
         for (ino, old) in &self.created {
             let times =
                 SetAttributes { mtime: old.and_then(|old| old.mtime), ..SetAttributes::default() };
-            volume.vfs.set_times(*ino, &times).map_err(failed)?;
+            volume.vfs.set_times(*ino, &times)?;
         }
         Ok(())
     }

@@ -113,13 +113,13 @@ pub(super) fn each_below(
 }
 
 fn node_at(view: &TreeView<'_>, names: &[Name]) -> Result<Option<Node>> {
-    let ino = view.resolve(Ino::ROOT, names).map_err(failed)?;
+    let ino = view.resolve(Ino::ROOT, names)?;
     ino.map(|ino| Node::load(view, ino)).transpose().map_err(failed)
 }
 
 fn is_ignored(current: &TreeView<'_>, node: Option<&Node>) -> Result<bool> {
     let Some(ino) = node.and_then(|node| node.inode) else { return Ok(false) };
-    Ok(current.inode(ino).map_err(failed)?.is_ignored)
+    Ok(current.inode(ino)?.is_ignored)
 }
 
 impl<'p> Plan<'p> {
@@ -150,7 +150,7 @@ impl<'p> Plan<'p> {
 
     /// Returns the current tree, in which the destination has the writes to files that are open.
     pub fn current_tree(&self) -> Result<TreeView<'p>> {
-        let view = self.volume.namespace.views.now().map_err(failed)?;
+        let view = self.volume.namespace.views.now()?;
         let top = match node_at(&view, self.destination)? {
             None if self.sidecars.is_empty() => return Ok(view),
             Some(node) if self.sidecars.is_empty() => node.inode.filter(|_| node.link.is_none()),
@@ -268,7 +268,7 @@ impl<'p> Plan<'p> {
         let Some((limit, ino)) = self.changed_before.zip(new.and_then(|new| new.inode)) else {
             return Ok(false);
         };
-        Ok(current.inode(ino).map_err(failed)?.ctime.as_nanos() >= limit.as_nanos())
+        Ok(current.inode(ino)?.ctime.as_nanos() >= limit.as_nanos())
     }
 
     fn sidecar_change(
@@ -304,7 +304,7 @@ impl<'p> Plan<'p> {
         let is_equal = old.has_content_of(new)
             && old.has_ordinary_attributes_of(new)
             && !new.inode.is_some_and(is_unknown);
-        Ok(is_equal && !(self.has_own_data && is_lost(self.volume, new).map_err(failed)?))
+        Ok(is_equal && !(self.has_own_data && is_lost(self.volume, new)?))
     }
 
     /// Returns whether the source would have left out anything below the current directory `new`.

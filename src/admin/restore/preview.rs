@@ -7,7 +7,7 @@ use cairnfs_archive::copy::node::Node;
 use cairnfs_archive::copy::rules::NewerNames;
 use cairnfs_archive::copy::saved::SavedTree;
 use cairnfs_base::types::Name;
-use cairnfs_base::types::error::{Result, busy, failed};
+use cairnfs_base::types::error::{Result, busy};
 use cairnfs_metadata::TreeView;
 use cairnfs_volume::lookup::split_path;
 use cairnfs_volume::protocol::operations::past::{
@@ -61,7 +61,7 @@ impl Tally<'_> {
         let effect = if self.plan.has_own_data {
             effect_if_readable(old, new)
         } else {
-            effect_of(self.plan.volume, old, new).map_err(failed)?
+            effect_of(self.plan.volume, old, new)?
         };
         self.count(effect, old, names)
     }

@@ -34,7 +34,7 @@ pub fn mark(dir: &Path) -> Result<()> {
 /// Records that the user has set or removed the schedule `name`.
 pub(super) fn note_change(dir: &Path, name: &str) -> Result<()> {
     if name == NAME {
-        if_exists(std::fs::remove_file(dir.join(MARKER_FILE))).map_err(failed)?;
+        if_exists(std::fs::remove_file(dir.join(MARKER_FILE)))?;
     }
     Ok(())
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use cairnfs_archive::backup::schedule::{ScheduleSpec, ScheduleTask};
 use cairnfs_base::runtime::{Next, Schedule, Worker};
-use cairnfs_base::types::error::{Result, failed};
+use cairnfs_base::types::error::Result;
 use cairnfs_volume::Volume;
 use cairnfs_volume::config::Config;
 use cairnfs_volume::schedule_log::{ALARM_PREFIX, NODE_SEPARATOR};
@@ -133,8 +133,7 @@ impl Scheduler {
             if !is_due() || is_away(volume, spec) {
                 continue;
             }
-            let is_interrupted =
-                Interruption::of_client(volume, NO_CLIENT).cause().map_err(failed)?.is_some();
+            let is_interrupted = Interruption::of_client(volume, NO_CLIENT).cause()?.is_some();
             if is_interrupted {
                 continue;
             }
@@ -152,7 +151,7 @@ impl Scheduler {
                     tracing::warn!(%error, schedule = name, "a scheduled run did not succeed");
                 }
             };
-            Worker::new("cairn-scheduled").run(run).map_err(failed)?;
+            Worker::new("cairn-scheduled").run(run)?;
         }
 
         Ok(())

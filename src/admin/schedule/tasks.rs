@@ -72,7 +72,7 @@ fn snapshot(volume: &Volume, spec: &ScheduleSpec, outcome: &mut TaskOutcome) -> 
         return Err(failed(format!("this mount accepts no changes: {reason}")));
     }
 
-    let state = volume.vfs.unchanged_point_state().map_err(failed)?;
+    let state = volume.vfs.unchanged_point_state()?;
     let reusable_point =
         points_of_schedule(volume, spec).pop().filter(|last| Some(last.state) == state);
     outcome.is_skipped = reusable_point.is_some();
@@ -105,7 +105,7 @@ fn expire_snapshots(volume: &Volume, spec: &ScheduleSpec) -> Result<()> {
         }
     }
     let numbers: Vec<u64> = expired.iter().map(|point| point.number).collect();
-    if volume.namespace.points.remove(&numbers).map_err(failed)? > 0 {
+    if volume.namespace.points.remove(&numbers)? > 0 {
         for point in expired {
             volume.events.emit(EventKind::SnapshotRemoved, &point.name(), "expired");
         }

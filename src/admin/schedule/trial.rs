@@ -11,7 +11,7 @@ use cairnfs_archive::backup::patterns::read_pattern_file;
 use cairnfs_archive::backup::repository::{Access, Repository};
 use cairnfs_archive::backup::schedule::{InvalidKey, ScheduleSpec, ScheduleTask};
 use cairnfs_base::types::FileKind;
-use cairnfs_base::types::error::{Error, Result, failed, usage};
+use cairnfs_base::types::error::{Error, Result, usage};
 use cairnfs_volume::Volume;
 use cairnfs_volume::config::{BackupTargets, Settings};
 use cairnfs_volume::lookup::resolve;
@@ -38,7 +38,7 @@ fn backup_schedules<'s>(
 fn check_source(volume: &Volume, spec: &ScheduleSpec) -> Result<()> {
     let (ino, path) =
         resolve(volume, spec.source_path().as_bytes()).map_err(|error| error.after("path"))?;
-    if volume.namespace.inode(ino).map_err(failed)?.kind != FileKind::Directory {
+    if volume.namespace.inode(ino)?.kind != FileKind::Directory {
         return Err(InvalidKey::new("path", format!("{path} is not a directory")).into());
     }
 

@@ -72,14 +72,14 @@ fn check_backend(volume: &Volume, id: &str) -> Result<()> {
     let kinds = vec![EventKind::BackendRemoved.as_str().to_owned()];
     let removals_query =
         EventQuery { kinds, limit: EventQuery::LIMIT_MAX, ..EventQuery::default() };
-    let removals = volume.log.query(&removals_query).map_err(failed)?.events;
+    let removals = volume.log.query(&removals_query)?.events;
     if removals.iter().any(|removal| removal.event.subject == id) {
         return Ok(());
     }
 
     let mentions_query =
         EventQuery { backend: Some(id.to_owned()), limit: 1, ..EventQuery::default() };
-    let mentions = volume.log.query(&mentions_query).map_err(failed)?.events;
+    let mentions = volume.log.query(&mentions_query)?.events;
     if !mentions.is_empty() {
         return Ok(());
     }
@@ -104,7 +104,7 @@ pub fn read_page(
     } else {
         file_events::query(log, query, contents)
     };
-    let mut page = page.map_err(failed)?;
+    let mut page = page?;
     let mut events: Vec<_> = page.events.iter_mut().map(|numbered| &mut numbered.event).collect();
     name_in_events(paths, &mut events);
     let events = page.events.into_iter().map(describe).collect();

@@ -1,6 +1,6 @@
 //! Reports how far the scrub of each backend is behind, and how long a round takes.
 
-use cairnfs_base::types::error::{Result, failed};
+use cairnfs_base::types::error::Result;
 use cairnfs_volume::Volume;
 use cairnfs_volume::protocol::operations::status::scrub::ScrubStatus;
 
@@ -20,7 +20,7 @@ pub(super) fn scrub_statuses(volume: &Volume) -> Result<Vec<ScrubStatus>> {
     let config = volume.runtime_settings.read().replication.clone();
     let stats = volume.namespace.stats();
     let mut statuses = Vec::new();
-    for (id, lag) in volume.replicator.machine().scrub_lags().map_err(failed)? {
+    for (id, lag) in volume.replicator.machine().scrub_lags()? {
         let Some(spec) = volume.registry.spec_of(&id) else { continue };
         let budget_bytes = spec.scrub_budget();
         let bytes = stats.backends.get(&id).map_or(0, |(_, bytes)| *bytes);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use cairnfs_archive::backup::keys::Credentials;
 use cairnfs_archive::copy::node::Node;
-use cairnfs_base::types::error::{Result, failed};
+use cairnfs_base::types::error::Result;
 use cairnfs_base::types::input::time::rfc3339;
 use cairnfs_base::types::{FileKind, Ino, Name};
 use cairnfs_metadata::{MetadataError, TreeView};
@@ -104,8 +104,8 @@ impl Operation for BrowsePast {
 
         let state = select_in_volume(volume, &names, self.at.as_deref())?;
         let (view, top) = state.view_of(volume, &names)?;
-        let current = volume.namespace.views.now().map_err(failed)?;
-        let current_top = node_at(&current, &names).map_err(failed)?;
+        let current = volume.namespace.views.now()?;
+        let current_top = node_at(&current, &names)?;
         let mut directory = PastDirectory {
             at: state.moment(),
             shown_at: None,
@@ -116,22 +116,22 @@ impl Operation for BrowsePast {
         };
 
         let Some(top) = top else { return Ok(directory) };
-        if view.inode(top).map_err(failed)?.kind != FileKind::Directory {
+        if view.inode(top)?.kind != FileKind::Directory {
             return Ok(directory);
         }
         directory.shown_at = Some(state.browsable_path(&names));
         let limit = usize::from(self.limit.max(1));
         // One entry beyond the limit shows whether another page follows.
-        let mut page = first_entries(&view, top, after.as_ref(), limit + 1).map_err(failed)?;
+        let mut page = first_entries(&view, top, after.as_ref(), limit + 1)?;
         if page.len() > limit {
             page.pop_last();
             directory.next = page.keys().next_back().map(SortKey::to_cursor);
         }
 
         for (name, ino) in page.into_values() {
-            let old = Node::load(&view, ino).map_err(failed)?;
+            let old = Node::load(&view, ino)?;
             let path: Vec<Name> = names.iter().cloned().chain([name]).collect();
-            directory.entries.push(describe(volume, &current, &path, &old).map_err(failed)?);
+            directory.entries.push(describe(volume, &current, &path, &old)?);
         }
         Ok(directory)
     }

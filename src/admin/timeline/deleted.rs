@@ -7,7 +7,7 @@ use std::cmp::Reverse;
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use cairnfs_base::types::error::{Result, failed};
+use cairnfs_base::types::error::Result;
 use cairnfs_base::types::input::time::rfc3339_rounded_up;
 use cairnfs_base::types::{FileKind, Ino, Name};
 use cairnfs_metadata::{MetadataError, Namespace, RestorePoint, TreeView};
@@ -238,8 +238,8 @@ impl Search<'_> {
 
 impl Operation for ListDeleted {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<DeletedPaths> {
-        volume.vfs.finish_restore_point().map_err(failed)?;
-        let current = volume.namespace.views.now().map_err(failed)?;
+        volume.vfs.finish_restore_point()?;
+        let current = volume.namespace.views.now()?;
         // `None` stands for all directories.
         let directories: BTreeSet<Option<Ino>> = if let Some(path) = &self.directory {
             // A directory that was deleted and created again has had several inodes.
@@ -272,8 +272,7 @@ impl Operation for ListDeleted {
                 .versions
                 .each_former_entry(directory, &mut |point, parent, name| {
                     search.visit(point, parent, name)
-                })
-                .map_err(failed)?;
+                })?;
         }
 
         Ok(DeletedPaths {

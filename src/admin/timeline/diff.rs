@@ -123,8 +123,8 @@ fn is_ignored_now(volume: &Volume, names: &[Name], node: &Node) -> Result<bool> 
     let Some((name, parents)) = names.split_last().filter(|_| rows.is_in_use()) else {
         return Ok(false);
     };
-    let now = volume.namespace.views.now().map_err(failed)?;
-    let Some(parent) = now.resolve(Ino::ROOT, parents).map_err(failed)? else { return Ok(false) };
+    let now = volume.namespace.views.now()?;
+    let Some(parent) = now.resolve(Ino::ROOT, parents)? else { return Ok(false) };
     rows.is_ignored_name(EntryName { parent, name }, node.kind).map_err(failed)
 }
 

@@ -11,7 +11,7 @@ use std::rc::Rc;
 use cairnfs_archive::backup::error::catch_damage;
 use cairnfs_archive::backup::patterns::NamePattern;
 use cairnfs_archive::copy::node::Node;
-use cairnfs_base::types::error::{Error, ErrorCode, Result, damaged, failed, not_found};
+use cairnfs_base::types::error::{Error, ErrorCode, Result, damaged, not_found};
 use cairnfs_base::types::{Cid, FileKind, Name, cid, printable};
 use cairnfs_metadata::MetadataError;
 use cairnfs_volume::lookup::split_path;
@@ -185,7 +185,7 @@ impl Search<'_, '_> {
             }
         }
 
-        self.search_points(&folders).map_err(failed)?;
+        self.search_points(&folders)?;
         let is_wanted = |name: &Name| self.pattern.matches(name.as_bytes());
         for version in TrashTree::deleted_files(timeline.volume, &is_wanted)? {
             // The trash's time says too little to displace a state that has the path.

@@ -10,7 +10,7 @@ use cairnfs_archive::backup::repository::Repository;
 use cairnfs_archive::copy::node::Node;
 use cairnfs_archive::copy::saved::{SavedTree, Subtree};
 use cairnfs_archive::copy::source::FileData;
-use cairnfs_base::types::error::{Error, Result, failed};
+use cairnfs_base::types::error::{Error, Result};
 use cairnfs_base::types::{Ino, Name};
 use cairnfs_metadata::TreeView;
 use cairnfs_volume::Volume;
@@ -215,7 +215,7 @@ impl Timeline<'_> {
             }
             Source::Current | Source::Point(_) | Source::Snapshot { .. } => {
                 let (view, top) = state.view(self.volume)?;
-                let top = Node::load(&view, top).map_err(failed)?;
+                let top = Node::load(&view, top)?;
                 (Tree::Volume(view), top)
             }
         };
@@ -226,7 +226,7 @@ impl Timeline<'_> {
     pub fn open_exactly<'s>(&'s self, state: &'s State) -> Result<OpenState<'s>> {
         let mut open = self.open(state)?;
         if state.is_current() {
-            let view = self.volume.vfs.cut(Ino::ROOT).map_err(failed)?.view;
+            let view = self.volume.vfs.cut(Ino::ROOT)?.view;
             open.tree = Tree::Volume(self.volume.namespace.views.protected_part(view));
         }
         Ok(open)

@@ -10,7 +10,7 @@ use cairnfs_archive::backup::create::is_backup_id;
 use cairnfs_archive::copy::compare::{Compared, Comparison, Pair};
 use cairnfs_archive::copy::node::Node;
 use cairnfs_archive::copy::rules::{SIDECAR_SUFFIXES, sidecar_of};
-use cairnfs_base::types::error::{Error, ErrorCode, Result, damaged, failed, not_found, usage};
+use cairnfs_base::types::error::{Error, ErrorCode, Result, damaged, not_found, usage};
 use cairnfs_base::types::input::time::{
     exact_local_time, local_time, parse_time, rfc3339, rfc3339_exact,
 };
@@ -365,7 +365,7 @@ fn require_readable(timeline: &Timeline<'_>, version: &Version) -> Result<()> {
     }
 
     let Some(content) = version.found.node.data() else { return Ok(()) };
-    match timeline.open(&version.state)?.volume_data.availability(content).map_err(failed)? {
+    match timeline.open(&version.state)?.volume_data.availability(content)? {
         Availability::Readable => Ok(()),
         Availability::Unreachable(backends) => {
             let backend = backends.first().map(ToString::to_string).unwrap_or_default();

@@ -99,7 +99,7 @@ impl State {
 
     /// Returns every restore point and snapshot, oldest first.
     pub fn in_volume(volume: &Volume) -> Result<Vec<Self>> {
-        volume.vfs.finish_restore_point().map_err(failed)?;
+        volume.vfs.finish_restore_point()?;
         let mut states = Vec::new();
         let mut sequence = i64::MIN;
         for point in &volume.namespace.points.list().all {
@@ -109,10 +109,10 @@ impl State {
             states.push(Self::new(point.name(), point.created, sequence, source));
         }
 
-        for (name, top, note) in volume.namespace.snapshots().map_err(failed)? {
+        for (name, top, note) in volume.namespace.snapshots()? {
             let name = String::from_utf8_lossy(name.as_bytes()).into_owned();
             let name = if name == NOW { SNAPSHOT_NOW.to_owned() } else { name };
-            let sequence = volume.namespace.sequences.of_snapshot(top).map_err(failed)?;
+            let sequence = volume.namespace.sequences.of_snapshot(top)?;
             let source =
                 Source::Snapshot { top, path: note.path, has_sequence: sequence.is_some() };
             let sequence = sequence.unwrap_or_else(|| note.created.as_nanos());
@@ -257,7 +257,7 @@ impl State {
         debug_assert!(!matches!(self.source, Source::Trash(_) | Source::Backup(_)), "no view");
         let below = self.scope(names).ok_or_else(|| self.not_covered(names))?;
         let (view, top) = self.view(volume)?;
-        let ino = view.resolve(top, below).map_err(failed)?;
+        let ino = view.resolve(top, below)?;
         Ok((view, ino))
     }
 }

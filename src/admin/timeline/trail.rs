@@ -8,7 +8,7 @@ use std::collections::HashSet;
 use std::rc::Rc;
 
 use cairnfs_archive::copy::node::Node;
-use cairnfs_base::types::error::{ErrorCode, Result, failed};
+use cairnfs_base::types::error::{ErrorCode, Result};
 use cairnfs_base::types::{Ino, Name, cid};
 use cairnfs_volume::lookup::split_path;
 
@@ -295,7 +295,7 @@ fn place_in_history(
         let other = match path.node().and_then(|node| node.inode) {
             Some(ino) => {
                 let (view, _) = path.state.view(timeline.volume)?;
-                let record = view.find_inode(ino).map_err(failed)?;
+                let record = view.find_inode(ino)?;
                 record.map(|record| (ino.in_tree_of(Ino::ROOT), record.version))
             }
             None => None,

@@ -6,7 +6,7 @@
 use std::time::{Duration, Instant};
 
 use cairnfs_archive::copy::node::Node;
-use cairnfs_base::types::error::{Result, failed};
+use cairnfs_base::types::error::Result;
 use cairnfs_base::types::input::time::rfc3339;
 use cairnfs_base::types::{FileKind, Name};
 use cairnfs_metadata::Availability;
@@ -75,7 +75,7 @@ fn is_lost(volume: &Volume, path: &PathState) -> Result<bool> {
     let Some(content) = content else { return Ok(false) };
     let sources = VolumeSources::as_known(volume);
     let availability = volume.namespace.deltas.availability(&content.root, &sources);
-    Ok(availability.map_err(failed)? == Availability::Lost)
+    Ok(availability? == Availability::Lost)
 }
 
 fn describe(volume: &Volume, path: &PathState, names: &[Name]) -> Result<PathVersion> {

@@ -4,7 +4,7 @@
 //! The trash has no table of its own, so a listing scans the content records and selects those
 //! without references.
 
-use cairnfs_base::types::error::{Result, failed, usage};
+use cairnfs_base::types::error::{Result, usage};
 use cairnfs_base::types::{Cid, input};
 use cairnfs_metadata::{ContentRecord, DIRECTORY_PROFILE};
 use cairnfs_volume::Volume;
@@ -31,8 +31,7 @@ impl Batch {
     pub fn read(volume: &Volume, mut after: Option<Cid>, limit: usize) -> Result<Self> {
         let mut contents = Vec::new();
         let has_more = loop {
-            let page =
-                volume.namespace.contents_page(after.as_ref(), ROWS_PER_READ).map_err(failed)?;
+            let page = volume.namespace.contents_page(after.as_ref(), ROWS_PER_READ)?;
             if page.is_empty() {
                 break false;
             }
@@ -54,7 +53,7 @@ impl Batch {
         };
 
         let roots = contents.iter().map(|(cid, _)| *cid).collect();
-        let deleted = find_deleted(volume, &roots).map_err(failed)?;
+        let deleted = find_deleted(volume, &roots)?;
         Ok(Self { contents, deleted, next: if has_more { after } else { None } })
     }
 }

@@ -12,7 +12,7 @@ use cairnfs_archive::copy::node::{Content, Node};
 use cairnfs_archive::copy::rules::{database_of, is_database};
 use cairnfs_archive::copy::saved::{Entries, Filter, SavedTree};
 use cairnfs_base::content::Link;
-use cairnfs_base::types::error::{Result, failed, usage};
+use cairnfs_base::types::error::{Result, usage};
 use cairnfs_base::types::{Cid, FileKind, Ino, Name, Timestamp};
 use cairnfs_metadata::{ContentRecord, InodeRecord, MetadataError, TreeView};
 use cairnfs_replication::Policy;
@@ -65,7 +65,7 @@ fn check_file_limit(files: usize) -> Result<()> {
 
 /// Returns the record of the content `root`, or `None` if it is unknown or has no good copy.
 pub(super) fn find_restorable(volume: &Volume, root: &Cid) -> Result<Option<ContentRecord>> {
-    let record = volume.namespace.content(root).map_err(failed)?;
+    let record = volume.namespace.content(root)?;
     Ok(record.filter(|record| record.good_copies().next().is_some()))
 }
 
@@ -84,7 +84,7 @@ pub(crate) fn last_policy(volume: &Volume, node: &Node) -> Result<Option<Policy>
     let Some(content) = node.data().filter(|content| content.stored.is_some()) else {
         return Ok(None);
     };
-    let record = volume.namespace.content(&content.root).map_err(failed)?;
+    let record = volume.namespace.content(&content.root)?;
     Ok(record.map(|record| Policy::clone(&volume.replicator.policies().of(&record.policies))))
 }
 
@@ -191,8 +191,8 @@ impl<'b> Builder<'b> {
     /// Finds the node at `names` in the newest point where `is_match` accepts it.
     fn find_saved(&self, names: &[Name], is_match: impl Fn(&Node) -> bool) -> Result<Option<Node>> {
         for view in self.points {
-            let Some(ino) = view.resolve(Ino::ROOT, names).map_err(failed)? else { continue };
-            let node = Node::load(view, ino).map_err(failed)?;
+            let Some(ino) = view.resolve(Ino::ROOT, names)? else { continue };
+            let node = Node::load(view, ino)?;
             if is_match(&node) {
                 return Ok(Some(Node { link: None, inode: None, ..node }));
             }
@@ -276,9 +276,9 @@ impl<'b> Builder<'b> {
             return Ok(is_older && is_database(&data, database)?);
         }
 
-        let view = self.volume.namespace.views.now().map_err(failed)?;
-        match view.resolve(Ino::ROOT, &[parents, &[name]].concat()).map_err(failed)? {
-            Some(ino) => Ok(is_database(&data, &Node::load(&view, ino).map_err(failed)?)?),
+        let view = self.volume.namespace.views.now()?;
+        match view.resolve(Ino::ROOT, &[parents, &[name]].concat())? {
+            Some(ino) => Ok(is_database(&data, &Node::load(&view, ino)?)?),
             None => Ok(false),
         }
     }
@@ -300,15 +300,15 @@ impl TrashTree {
 
     /// Returns the last known version of everything that was deleted at or below `top`.
     pub fn below(volume: &Volume, top: &[Name]) -> Result<Self> {
-        volume.vfs.finish_restore_point().map_err(failed)?;
+        volume.vfs.finish_restore_point()?;
         let mut files = files_below(volume, top)?;
 
         // The trash yields only one path for each content, and nothing for directories, links and
         // empty files. Add those from the checkpoints and from the newest restore point.
-        let deleted = deleted_along(volume, top, MAX_FILES).map_err(failed)?;
-        let points = points_containing(volume, top).map_err(failed)?;
+        let deleted = deleted_along(volume, top, MAX_FILES)?;
+        let points = points_containing(volume, top)?;
         let deleted_since_point = match points.first() {
-            Some(newest) => deleted_since(volume, newest, top, MAX_FILES).map_err(failed)?,
+            Some(newest) => deleted_since(volume, newest, top, MAX_FILES)?,
             None => Vec::new(),
         };
         check_file_limit(deleted.len().max(deleted_since_point.len()))?;

@@ -13,7 +13,7 @@ use cairnfs_base::types::printable;
 /// Returns the line of a plan about the programs that use the folder, if there are any.
 pub(super) fn describe_users(folder: &Path) -> Result<Option<String>> {
     let mut users = Findings::default();
-    let watchers = watchers_of(folder).map_err(failed)?;
+    let watchers = watchers_of(folder)?;
     for user in watchers.into_iter().chain(uses_below(folder)) {
         users.add(user);
     }
@@ -28,7 +28,7 @@ pub(super) fn describe_users(folder: &Path) -> Result<Option<String>> {
 
 /// Returns the line of a plan about the bind mounts that will not show the new mount.
 pub(super) fn describe_bind_mounts(folder: &Path) -> Result<Option<String>> {
-    let own_mounts = Mount::all().map_err(failed)?;
+    let own_mounts = Mount::all()?;
     let Some(folder_mount) = Mount::containing(folder, &own_mounts) else { return Ok(None) };
     let path_in_filesystem =
         folder_mount.root.join(folder.strip_prefix(&folder_mount.point).map_err(failed)?);

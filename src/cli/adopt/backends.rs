@@ -24,7 +24,7 @@ pub(super) fn nearest_existing(path: &Path) -> &Path {
 /// result does not depend on a symlink inside the folder that is being adopted.
 pub(super) fn resolve_existing_part(path: &Path) -> Result<PathBuf> {
     let ancestor = nearest_existing(path);
-    let mut canonical = ancestor.canonicalize().map_err(failed)?;
+    let mut canonical = ancestor.canonicalize()?;
     canonical.extend(path.strip_prefix(ancestor).map_err(failed)?);
     Ok(canonical)
 }
@@ -39,7 +39,7 @@ pub(super) fn device_of(path: &Path) -> Result<u64> {
 fn disks_at(path: &Path) -> Result<BTreeSet<String>> {
     let device = device_of(path)?;
     let device = format!("{}:{}", rustix::fs::major(device), rustix::fs::minor(device));
-    Ok(Medium::of(&device, nearest_existing(path)).map_err(failed)?.disks)
+    Ok(Medium::of(&device, nearest_existing(path))?.disks)
 }
 
 /// Returns the value of `key` in the query of the backend's URL.

@@ -164,7 +164,7 @@ pub(crate) fn adopt(request: &Adopt, output: &Output) -> Result<()> {
 
     // An earlier adoption leaves its mountpoint closed, and files may lie hidden in it. This guard
     // makes the folder accessible while the files move.
-    let reopened = Reopened::at(&folder).map_err(failed)?;
+    let reopened = Reopened::at(&folder)?;
     let plan = Plan::new(folder, volume, &backends, request.local.change(), output)?;
     let Plan { folder, volume, .. } = &plan;
     if !request.allow_plaintext {
@@ -184,7 +184,7 @@ pub(crate) fn adopt(request: &Adopt, output: &Output) -> Result<()> {
     prepare_volume(&plan, output)?;
     add_ignore_rules(request, patterns, volume, output)?;
     let shell_note = stale_directory_note(folder);
-    std::env::set_current_dir("/").map_err(failed)?;
+    std::env::set_current_dir("/")?;
 
     let hint = format!(
         "no file is lost; continue with {}, or undo the adoption with {}",
@@ -293,10 +293,10 @@ fn renew_or_warn(folder: &Path, output: &Output) {
 
 /// Restarts the daemon of a mounted folder under its systemd unit, unless the folder is in use.
 fn hand_over_to_unit(folder: &Path, volume: &Path, output: &Output) -> Result<()> {
-    if !has_systemd() || Unit::of(folder).map_err(failed)?.is_active() {
+    if !has_systemd() || Unit::of(folder)?.is_active() {
         return Ok(());
     }
-    std::env::set_current_dir("/").map_err(failed)?;
+    std::env::set_current_dir("/")?;
 
     match unmount_volume(volume, folder) {
         Ok(()) => mount_existing(volume, folder, output),

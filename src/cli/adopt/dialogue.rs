@@ -25,8 +25,7 @@ use crate::daemon::has_joined;
 
 /// Returns the canonical path of the folder, after detaching a dead mount from it.
 pub(super) fn resolve_folder(argument: &Path) -> Result<PathBuf> {
-    let path =
-        std::path::absolute(expand_home(argument.to_owned()).map_err(usage)?).map_err(failed)?;
+    let path = std::path::absolute(expand_home(argument.to_owned()).map_err(usage)?)?;
     cairnfs_vfs::fuse::clear_dead(&path).map_err(failed)?;
     match Directory::open(&path).and_then(|folder| folder.canonical_path()) {
         Ok(folder) => Ok(folder),
@@ -89,7 +88,7 @@ pub(super) fn confirm(plan: &[String], yes: bool) -> Result<()> {
         return Err(usage("nothing was changed; add --yes to carry out this plan"));
     }
 
-    let is_confirmed = ask("Continue?").map_err(failed)?;
+    let is_confirmed = ask("Continue?")?;
     if is_confirmed { Ok(()) } else { Err(failed("nothing was changed")) }
 }
 

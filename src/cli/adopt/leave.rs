@@ -97,7 +97,7 @@ pub(crate) fn leave(request: &Leave, output: &Output) -> Result<()> {
     confirm(&describe_plan(folder, volume, files, bytes)?, request.yes)?;
 
     // A working directory inside the mount would keep it busy.
-    std::env::set_current_dir("/").map_err(failed)?;
+    std::env::set_current_dir("/")?;
     let leave_command = Suggestion::cairn("leave").path(folder).on(volume);
     stop_on_signal(format!("no file is lost; continue with {leave_command}"))?;
 

@@ -144,7 +144,7 @@ pub(super) fn choose_volume(folder: &Path, urls: &[String]) -> Result<PathBuf> {
 /// folder, which for root moves up the tree until no other user can replace it.
 fn preferred_volume_path(folder: &Path) -> Result<PathBuf> {
     let name = folder.file_name().ok_or_else(|| usage("the root directory cannot be adopted"))?;
-    let data_directory = base_directory("XDG_DATA_HOME", ".local/share").map_err(failed)?;
+    let data_directory = base_directory("XDG_DATA_HOME", ".local/share")?;
     let in_home = data_directory.join("cairn").join(name);
 
     let hidden_name = beside::name_for(name);
@@ -156,7 +156,7 @@ fn preferred_volume_path(folder: &Path) -> Result<PathBuf> {
 
     let is_suitable = |path: &Path| -> Result<bool> {
         Ok(device_of(path)? == device_of(folder)?
-            && !overlaps(path, folder).map_err(failed)?
+            && !overlaps(path, folder)?
             && rustix::fs::access(nearest_existing(path), rustix::fs::Access::WRITE_OK).is_ok())
     };
 
@@ -346,11 +346,11 @@ impl Plan {
     /// Describes how the volume directory would expose files that are encrypted at rest.
     fn decryption_problem(&self) -> Result<Option<String>> {
         let Some(product) = self.encryption else { return Ok(None) };
-        if encryption_of(nearest_existing(&self.volume)).map_err(failed)?.is_some() {
+        if encryption_of(nearest_existing(&self.volume))?.is_some() {
             return Ok(None);
         }
 
-        let is_folder_encrypted = encryption_of(&self.folder).map_err(failed)?.is_some();
+        let is_folder_encrypted = encryption_of(&self.folder)?.is_some();
         let encrypted_path = match &self.survey.encrypted {
             Some(part) if !is_folder_encrypted => part,
             _ => &self.folder,
@@ -489,7 +489,7 @@ impl Plan {
             lines.push("The volume is a cache: only the backends keep every file.".into());
         }
 
-        if survey.bytes > spare_bytes(nearest_existing(volume)).map_err(failed)? {
+        if survey.bytes > spare_bytes(nearest_existing(volume))? {
             lines.push(
                 "To save space they move in batches, so the folder is incomplete meanwhile.".into(),
             );
@@ -541,7 +541,7 @@ pub(super) fn alarm_bytes(survey: &Survey) -> u64 {
 /// Fails if a backend lies inside the folder, or the folder inside a backend.
 fn refuse_overlapping_backends(folder: &Path, backends: &[BackendSpec]) -> Result<()> {
     for path in backends.iter().filter_map(BackendSpec::path) {
-        if overlaps(&path, folder).map_err(failed)? {
+        if overlaps(&path, folder)? {
             return Err(usage(format!(
                 "the backend {} and the folder {} lie inside each other; choose a backend on \
                  another disk",

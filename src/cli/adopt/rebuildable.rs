@@ -99,7 +99,6 @@ pub(super) fn propose_patterns(folder: &Path, given: &[String]) -> Result<Vec<St
             ByteSize(tally.bytes)
         ));
     }
-    let is_accepted =
-        ask("Ignore them? They then have no copies and no history.").map_err(failed)?;
+    let is_accepted = ask("Ignore them? They then have no copies and no history.")?;
     Ok(proposals.into_iter().filter(|_| is_accepted).map(|proposal| proposal.pattern).collect())
 }

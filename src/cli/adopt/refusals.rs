@@ -125,12 +125,12 @@ pub(super) fn refuse_files_needed_to_mount(folder: &Path, backends: &[BackendSpe
     }
 
     prerequisites.push(Prerequisite {
-        path: program_path().map_err(failed)?,
+        path: program_path()?,
         role: "program".to_owned(),
         remedy: "install cairn outside the folder, and run that copy",
     });
     prerequisites.push(Prerequisite {
-        path: state_directory().map_err(failed)?.join("cairn"),
+        path: state_directory()?.join("cairn"),
         role: "record of each folder's volume".to_owned(),
         remedy: "adopt the folders inside it one by one, or set XDG_STATE_HOME to a directory \
                  outside it",
@@ -160,7 +160,7 @@ pub(super) fn check_mountable(folder: &Path) -> Result<()> {
     let try_inside = || preserve_mtime(folder, || trial_mount_in(folder));
     let trial = match trial_beside {
         Some(Ok(trial)) => trial,
-        _ => try_inside().or_else(|_| trial_mount_in(&std::env::temp_dir())).map_err(failed)?,
+        _ => try_inside().or_else(|_| trial_mount_in(&std::env::temp_dir()))?,
     };
     trial.map_err(|error| {
         failed(format!(

@@ -9,7 +9,7 @@ use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
 use cairnfs_backends::{BackendSpec, Removable};
-use cairnfs_base::types::error::{Result, failed, usage};
+use cairnfs_base::types::error::{Result, usage};
 use cairnfs_base::types::{BackendId, printable};
 use cairnfs_volume::config::Settings;
 use cairnfs_volume::lookup::unknown_backend;
@@ -288,7 +288,7 @@ pub(crate) fn backend(verb: BackendVerb, output: &Output) -> Result<()> {
             drain(&DrainBackend { id, stop, wait }, volume, output)?;
         }
         BackendVerb::Import { id, from, dry_run, volume } => {
-            let folder = from.map(std::path::absolute).transpose().map_err(failed)?;
+            let folder = from.map(std::path::absolute).transpose()?;
             let folder = folder.map(|path| path.into_os_string().into_vec());
             run(&ImportBackend { id, folder, dry_run }, volume, output)?;
         }

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use cairnfs_backends::BackendSpec;
 use cairnfs_base::runtime::Mount;
-use cairnfs_base::types::error::{ErrorCode, Result, failed, usage};
+use cairnfs_base::types::error::{ErrorCode, Result, usage};
 use cairnfs_base::types::{Suggestion, printable};
 use cairnfs_replication::BackendState;
 use cairnfs_volume::config::Settings;
@@ -173,7 +173,7 @@ pub(super) fn eject(
 ) -> Result<()> {
     // A path is made absolute here, because the daemon has another working directory.
     if request.id.contains('/') {
-        request.id = std::path::absolute(&request.id).map_err(failed)?.display().to_string();
+        request.id = std::path::absolute(&request.id)?.display().to_string();
     }
     let target = select_volume(volume, &request.id)?;
 

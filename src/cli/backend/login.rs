@@ -60,6 +60,6 @@ fn ask_for_client() -> Result<PathBuf> {
 
     eprint!("{OAUTH_CLIENT_STEPS}\n\nPath of the JSON file: ");
     let mut line = String::new();
-    std::io::stdin().read_line(&mut line).map_err(failed)?;
+    std::io::stdin().read_line(&mut line)?;
     parse_path(line.trim()).map_err(usage)
 }

@@ -349,7 +349,7 @@ fn check_backend(volume: Option<&PathBuf>, id: &str, output: &Output) -> Result<
 /// Gives a restored `directory` the quota that the backup recorded as `limits`.
 fn set_quota(directory: &Path, limits: &str, output: &Output) -> Result<()> {
     let QuotaLimits { bytes, inodes } = limits.parse().map_err(failed)?;
-    let directory = directory.canonicalize().map_err(failed)?;
+    let directory = directory.canonicalize()?;
     // Selecting another user's volume would make root run the whole command again as that user. The
     // files are restored already, so fail here instead.
     if let Some(dir) = volume_of(&directory)? {
@@ -424,7 +424,7 @@ fn restore(open: &OpenTarget, arguments: &Restore, output: &Output) -> Result<()
 
 /// Copies the files in `destination` to the backend `id`, and waits for that.
 fn replicate_restored(destination: &Path, id: &str, output: &Output) -> Result<()> {
-    let destination = destination.canonicalize().map_err(failed)?;
+    let destination = destination.canonicalize()?;
     let TargetPath { target: volume, path } = Target::of_path(&destination)?;
     let request = ReplicatePins { of: vec![What::Path(path)], to: Some(id.to_owned()), wait: true };
     let files = counted(volume.call(&request, output)?.files, "file has", "files have");

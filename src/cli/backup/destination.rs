@@ -65,7 +65,7 @@ impl Mount {
     /// Closing a file does that only under `wait_on=close`, and not for a rename or a graft.
     pub fn await_copies(&self, destination: &Path, output: &Output) -> Result<()> {
         let Some(target) = &self.target else { return Ok(()) };
-        let path = path_in_volume(&destination.canonicalize().map_err(failed)?)?;
+        let path = path_in_volume(&destination.canonicalize()?)?;
         let synced = target.call(&SyncPath { path }, output).map_err(|error| {
             error.after("the files are restored, but lack the copies that their policy requires")
         })?;

@@ -100,22 +100,22 @@ fn serve(mountpoint: PathBuf) -> Result<()> {
         Err(error) => Err(error.one_line()),
     };
     let line = serde_json::to_string(&report).map_err(failed)?;
-    writeln!(std::io::stdout(), "{line}").map_err(failed)?;
+    writeln!(std::io::stdout(), "{line}")?;
     serve_until_unmounted(started?, mountpoint)
 }
 
 /// Starts the serving process, and returns the IDs of the damaged backups once it has mounted.
 fn start_in_background(assignment: &Assignment, mountpoint: &Path) -> Result<Vec<String>> {
-    let mut command = Command::new(program_path().map_err(failed)?);
+    let mut command = Command::new(program_path()?);
     command.args(["backup", "mount", "--serve"]).arg(mountpoint).current_dir("/").process_group(0);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
-    let mut child = command.spawn().map_err(failed)?;
+    let mut child = command.spawn()?;
 
     let (stdin, stdout) =
         child.stdin.take().zip(child.stdout.take()).ok_or_else(|| failed("no pipe"))?;
     serde_json::to_writer(stdin, assignment).map_err(failed)?;
     let mut line = String::new();
-    BufReader::new(stdout).read_line(&mut line).map_err(failed)?;
+    BufReader::new(stdout).read_line(&mut line)?;
 
     let report: Report = serde_json::from_str(&line).map_err(|_| {
         failed("the process that serves the backups has exited").with_hint("--foreground shows why")

@@ -69,7 +69,7 @@ fn open_for_daemon(file: &Path, volume: &Path) -> Result<OwnedFd> {
 /// Copies `input` into a pipe on a new thread, and returns the pipe's read end. `name` identifies
 /// the input in an error message.
 fn copy_to_pipe(mut input: impl Read + Send + 'static, name: String) -> Result<OwnedFd> {
-    let (reader, mut writer) = std::io::pipe().map_err(failed)?;
+    let (reader, mut writer) = std::io::pipe()?;
     // The thread is not joined: it stops at end of input or when the process exits.
     // A broken pipe means that the import has ended. After any other failure, the import goes on
     // to report a truncated archive, so the cause is printed first.
@@ -79,7 +79,7 @@ fn copy_to_pipe(mut input: impl Read + Send + 'static, name: String) -> Result<O
         }
         _ => {}
     };
-    Worker::new("cairn-input").run(copy).map_err(failed)?;
+    Worker::new("cairn-input").run(copy)?;
     Ok(reader.into())
 }
 

@@ -107,7 +107,7 @@ fn list(file: &Path, output: &Output) -> Result<()> {
 /// Copies a finished listing to standard output. A reader that stops early, such as `head`, is not
 /// an error.
 fn print_listing(mut listing: tempfile::SpooledTempFile) -> Result<()> {
-    listing.rewind().map_err(failed)?;
+    listing.rewind()?;
     match std::io::copy(&mut listing, &mut std::io::stdout().lock()) {
         Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => {
             Err(failed(format!("standard output: {error}")))

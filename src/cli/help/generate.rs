@@ -29,7 +29,7 @@ pub(crate) fn man_pages(command: clap::Command, dir: &Path) -> Result<()> {
     // Write directly unless root could be led astray by another user's links. The safer way needs
     // `/proc`, which may be missing where a package is built.
     if !rustix::process::geteuid().is_root() || !is_replaceable(&dir.join("cairn.1")) {
-        fs::create_dir_all(dir).map_err(failed)?;
+        fs::create_dir_all(dir)?;
         return clap_mangen::generate_to(command, dir).map_err(failed);
     }
     write_as_new_files(command, dir).map_err(|error| failed(format!("{}: {error}", shown(dir))))

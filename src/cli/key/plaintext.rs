@@ -27,7 +27,7 @@ pub(crate) fn propose_encryption(destination: &Destination) -> Result<bool> {
     ));
 
     loop {
-        let Some(answer) = ask_for_text("Encrypt it? [Y/n]").map_err(failed)? else {
+        let Some(answer) = ask_for_text("Encrypt it? [Y/n]")? else {
             return Err(failed(format!("nothing was sent to {}", destination.name))
                 .with_hint("answer the question, or add encrypt=0 to the URL to store plaintext"));
         };

@@ -136,7 +136,7 @@ fn mount_with_options(request: &Mount, logging: LogOptions<'_>, output: &Output)
 
 /// Checks the mountpoint, chooses the volume, and creates it or applies the requested changes.
 fn prepare_mount(request: &Mount, mut options: Options, output: &Output) -> Result<PreparedMount> {
-    let mountpoint = std::path::absolute(&request.mountpoint).map_err(failed)?;
+    let mountpoint = std::path::absolute(&request.mountpoint)?;
     let mode = VolumeMode {
         read_only: request.read_only
             || options.read_only
@@ -297,7 +297,7 @@ fn warn_of_setup(
 
 /// Refuses an unusable mountpoint before a volume is created or taken from its owner.
 pub(crate) fn check_mountpoint(volume: &Path, mountpoint: &Path) -> Result<()> {
-    if cairnfs_backends::overlaps(volume, mountpoint).map_err(failed)? {
+    if cairnfs_backends::overlaps(volume, mountpoint)? {
         return Err(usage(format!(
             "the volume directory {} and the mountpoint {} lie inside each other; choose separate \
              directories",
@@ -382,7 +382,7 @@ fn remount(request: &Mount, options: &Options) -> Result<()> {
         ));
     }
 
-    let mountpoint = std::path::absolute(&request.mountpoint).map_err(failed)?;
+    let mountpoint = std::path::absolute(&request.mountpoint)?;
     let dir = mounted_volume(&mountpoint)?;
     // Only root can remount. Another user's mount always has these flags, and must not lose them.
     let (dir, required_flags) = match ownership(&dir)? {
@@ -671,6 +671,6 @@ fn await_ready(
                 log_path.display()
             )));
         }
-        exit_status = child.try_wait().map_err(failed)?;
+        exit_status = child.try_wait()?;
     }
 }

@@ -14,7 +14,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use cairnfs_base::runtime::{Shutdown, Worker, base_directory, is_replaceable, program_path};
-use cairnfs_base::types::error::{Result, failed, usage};
+use cairnfs_base::types::error::{Result, usage};
 use cairnfs_base::types::{Suggestion, printable};
 use cairnfs_volume::mountpoint::memory::state_directory;
 
@@ -52,8 +52,8 @@ pub(crate) fn has_systemd() -> bool {
 
 /// Fails if a unit of root would run a program that another user can change.
 pub(crate) fn check_program() -> Result<()> {
-    let program = program_path().map_err(failed)?;
-    let metadata = fs::metadata(&program).map_err(failed)?;
+    let program = program_path()?;
+    let metadata = fs::metadata(&program)?;
     let only_root_writes = metadata.uid() == 0 && metadata.mode() & GROUP_OR_OTHER_WRITE == 0;
     if !is_system() || (only_root_writes && !is_replaceable(&program)) {
         return Ok(());

@@ -98,7 +98,7 @@ pub(crate) fn umount(
     output: &Output,
 ) -> Result<()> {
     if let Some(mountpoint) = target.as_deref().and_then(BackupMount::at) {
-        std::env::set_current_dir("/").map_err(failed)?;
+        std::env::set_current_dir("/")?;
         cairnfs_vfs::fuse::unmount(&mountpoint, force).map_err(failed)?;
         let mountpoint = shown(&mountpoint);
         output.sentence(
@@ -111,7 +111,7 @@ pub(crate) fn umount(
     let dir = volume_to_unmount(target, volume)?;
     output.set_volume(&dir);
     // Otherwise this process itself could keep the mount busy.
-    std::env::set_current_dir("/").map_err(failed)?;
+    std::env::set_current_dir("/")?;
 
     // Rounded up, because a timeout of 0 does not wait at all.
     let timeout_s =

@@ -72,7 +72,7 @@ impl OutputFile {
     pub fn open(path: &Path) -> Result<Self> {
         let path = expand_home(path.to_owned()).map_err(usage)?;
         let destination = if path == Path::new("-") {
-            Destination::Stream(io::stdout().as_fd().try_clone_to_owned().map_err(failed)?.into())
+            Destination::Stream(io::stdout().as_fd().try_clone_to_owned()?.into())
         } else {
             resolve(&path)?
         };
@@ -299,11 +299,11 @@ fn write_through<T>(
     compression: Compression,
     write: impl FnOnce(i32) -> Result<T>,
 ) -> Result<T> {
-    let (mut reader, writer) = io::pipe().map_err(failed)?;
+    let (mut reader, writer) = io::pipe()?;
     let copy = Worker::new("cairn-output").spawn(move || {
         compression.copy(&mut reader, &mut out).and_then(|()| sync_if_possible(&out))
     });
-    let copy = copy.map_err(failed)?;
+    let copy = copy?;
 
     let written = write(writer.as_raw_fd());
     drop(writer);

@@ -78,7 +78,7 @@ impl Scope {
             return Ok(Selected { target, folder: Some(path) });
         }
 
-        let file = from.map(std::path::absolute).transpose().map_err(failed)?;
+        let file = from.map(std::path::absolute).transpose()?;
         if let Some(folder) = file.as_deref().and_then(Path::parent)
             && Target::try_of_path(folder)?.is_some()
         {
@@ -110,7 +110,7 @@ pub(crate) fn change_rules(
                 return Err(error.with_hint("add --yes to confirm that"));
             }
             print_stderr(format_args!("cairn: {warning}"));
-            if !ask("Ignore these files?").map_err(failed)? {
+            if !ask("Ignore these files?")? {
                 return Err(failed("nothing was changed"));
             }
             request.confirmed = true;

@@ -70,7 +70,7 @@ fn review(target: &Target) -> Result<String> {
     if has_lost_terminal() {
         return Err(usage("nothing was enabled").with_hint("confirm these as the volume's owner"));
     }
-    if !ask("Enable all of these?").map_err(failed)? {
+    if !ask("Enable all of these?")? {
         return Err(failed("nothing was enabled"));
     }
     Ok(received.digest())

@@ -40,7 +40,7 @@ pub(crate) fn warn_of_existing(dir: &Path, backends: &[String], next: AfterWarni
 
     let needs_consent =
         next == AfterWarning::AskForConsent && !existing.is_empty() && is_interactive();
-    if needs_consent && !output::ask("Create a new, empty volume anyway?").map_err(failed)? {
+    if needs_consent && !output::ask("Create a new, empty volume anyway?")? {
         return Err(failed("no volume was created"));
     }
     Ok(())

@@ -87,7 +87,7 @@ fn folder_name(url: &str, recorded: Option<&str>) -> Result<PathBuf> {
 /// Returns a directory that holds no volume yet, in the place where `cairn adopt` creates volumes.
 /// It is named after the folder, with a number appended if that name is taken.
 pub(super) fn unused_volume_dir(url: &str, recorded: Option<&str>) -> Result<PathBuf> {
-    let data_home = base_directory("XDG_DATA_HOME", ".local/share").map_err(failed)?;
+    let data_home = base_directory("XDG_DATA_HOME", ".local/share")?;
     let preferred = data_home.join("cairn").join(folder_name(url, recorded)?);
     let mut candidate = preferred.clone();
     let mut number = 1;
@@ -186,7 +186,7 @@ pub(super) fn choose_folders(
             outcome.get_or_insert(Ok(()));
             continue;
         }
-        if !propose(&format!("\nRecover {}?", describe(recoverable)?)).map_err(failed)? {
+        if !propose(&format!("\nRecover {}?", describe(recoverable)?))? {
             continue;
         }
 
@@ -227,7 +227,7 @@ pub(super) fn offer_owner_mapping(
     }
     let question =
         format!("The files belong to uid {}, which is not yours. Take them over?", owner.uid);
-    let should_map = is_requested || (may_prompt(output) && propose(&question).map_err(failed)?);
+    let should_map = is_requested || (may_prompt(output) && propose(&question)?);
     if !should_map {
         print_stderr(format_args!("cairn: {}", foreign_owner_advice(owner, dir)));
         return Ok(());
@@ -257,9 +257,8 @@ fn mountpoint_obstacle(folder: &Path, dir: &Path) -> Option<&'static str> {
 
 /// Creates `folder` as the mountpoint of the volume `dir`, and returns its canonical path.
 fn create_mountpoint(folder: &Path, dir: &Path) -> Result<PathBuf> {
-    let created = Directory::create_all(folder, 0o777)
-        .and_then(|directory| directory.canonical_path())
-        .map_err(failed)?;
+    let created =
+        Directory::create_all(folder, 0o777).and_then(|directory| directory.canonical_path())?;
     check_mountpoint(dir, &created)?;
     Ok(created)
 }
@@ -283,13 +282,12 @@ fn choose_mountpoint(mut folder: PathBuf, dir: &Path) -> Result<Option<PathBuf>>
             None => format!("Mount it at {}? [Y/n, or another path]", shown(&folder)),
         };
 
-        let Some(answer) = ask_for_text(&question).map_err(failed)? else { return Ok(None) };
+        let Some(answer) = ask_for_text(&question)? else { return Ok(None) };
         is_confirmed = match answer.to_lowercase().as_str() {
             "" | "y" | "yes" if problem.is_none() => true,
             "" | "n" | "no" => return Ok(None),
             _ if answer.starts_with(['/', '~', '.']) => {
-                folder = std::path::absolute(expand_home(answer.into()).map_err(usage)?)
-                    .map_err(failed)?;
+                folder = std::path::absolute(expand_home(answer.into()).map_err(usage)?)?;
                 true
             }
             _ => {
@@ -317,7 +315,7 @@ fn offer_schedules(target: &Target, output: &Output) -> Result<()> {
         }
     } else if !disabled.schedules.is_empty() {
         let question = format!("Enable the {}?", disabled.names().join(" and the "));
-        if propose(&question).map_err(failed)? {
+        if propose(&question)? {
             target.call(&ConfirmSettings { discard: false, reviewed: None }, output)?;
         }
     } else if wants_snapshots(target.volume())? {
@@ -354,7 +352,7 @@ pub(super) fn offer_mount(
         .map_err(|error| error.after("the volume was recovered, but not mounted"))?
         .close()?;
 
-    remember(&folder, dir).map_err(failed)?;
+    remember(&folder, dir)?;
     if autostart {
         enable_autostart(&folder, dir)?;
     }

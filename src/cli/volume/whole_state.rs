@@ -6,7 +6,7 @@
 
 use std::path::Path;
 
-use cairnfs_base::types::error::{Result, damaged, failed};
+use cairnfs_base::types::error::{Result, damaged};
 use cairnfs_base::types::input::time::{local_time, rfc3339_rounded_up};
 use cairnfs_base::types::{Suggestion, counted};
 use cairnfs_volume::recovery::Recovery;
@@ -56,7 +56,7 @@ pub(super) fn finish_restore(dir: &Path, newest_state: Option<&str>) -> Result<F
 
     // The volume is closed even if the hold has failed.
     volume.close()?;
-    hold_result.transpose().map_err(failed)?;
+    hold_result.transpose()?;
     count
 }
 

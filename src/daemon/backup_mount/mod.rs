@@ -55,7 +55,7 @@ impl BackupMount {
 
         let (damage, reports) = std::sync::mpsc::sync_channel(1);
         let report = move || reports.iter().for_each(|()| on_damage());
-        let reporter = Worker::new("cairn-damage").spawn(report).map_err(failed)?;
+        let reporter = Worker::new("cairn-damage").spawn(report)?;
         let session = fuser::spawn_mount(BackupFs::new(inodes, damage), mountpoint, &config)
             .map_err(|error| failed(format!("cannot mount {}: {error}", mountpoint.display())))?;
         Ok(Self { session, reporter, damaged })
@@ -63,7 +63,7 @@ impl BackupMount {
 
     /// Blocks until it is unmounted, by any process.
     pub fn wait(self) -> Result<()> {
-        self.session.join().map_err(failed)?;
+        self.session.join()?;
         self.reporter.join().map_err(|_| failed("cannot report the damage that was found"))
     }
 

@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use cairnfs_backends::journal::vote::InSyncSet;
 use cairnfs_backends::peer::members::Endpoint;
-use cairnfs_base::types::error::{Result, failed};
+use cairnfs_base::types::error::Result;
 use cairnfs_base::types::{VolumeId, WriterId};
 use cairnfs_replication::BackendList;
 use cairnfs_volume::Volume;
@@ -55,7 +55,7 @@ impl VolumeRecord {
     pub fn of(volume: &Volume) -> Result<Self> {
         let backends = public_urls(&volume.registry.specs());
         volume.events.flush();
-        let sequence = volume.checkpointer.write_local().map_err(failed)?;
+        let sequence = volume.checkpointer.write_local()?;
         let list = BackendList { sequence, backends, markers: volume.registry.markers() };
         Ok(Self { id: volume.identity.id, list })
     }

@@ -328,7 +328,7 @@ impl Elector {
         let was_following = volume.follower.is_some();
         let volume = switched.map_err(cannot_lead)?;
         if !node.options.forwards {
-            volume.vfs.forget_clients().map_err(failed)?;
+            volume.vfs.forget_clients()?;
         }
 
         let checkpointer = Arc::downgrade(&volume.checkpointer);
@@ -382,7 +382,7 @@ impl Elector {
         let frozen_for = tracker.frozen_at.map_or(SHARED_TTL, |since| since.elapsed());
         self.node.pause(SHARED_TTL.saturating_sub(frozen_for))?;
         volume.quiesce();
-        Follower::begin(&volume.namespace, None).map_err(failed)?;
+        Follower::begin(&volume.namespace, None)?;
         self.switch(volume, NodeOptions::default())?;
         tracing::info!("this node follows");
         Ok(())

@@ -155,7 +155,7 @@ impl Exposure {
 
     /// Tries each port of etcd without credentials. Returns why etcd is open, if it is.
     async fn probe(&self, directory: &Directory) -> Result<Option<String>> {
-        let ports = directory.etcd.ports().await.map_err(failed)?;
+        let ports = directory.etcd.ports().await?;
         let mut urls = ports.clients.iter().chain(&ports.peers);
         if let Some(plain_url) = urls.find(|url| url.scheme() == "http") {
             return Ok(Some(format!("its port {} has no TLS", printable(plain_url.authority()))));

@@ -96,9 +96,7 @@ fn end_former_voting(
 /// Fails if the volume has ignore rules, whose files the other nodes could not read.
 pub(super) fn refuse_ignore_rules(volume: &Volume) -> Result<()> {
     let ignored = &volume.namespace.ignored;
-    if ignored.rules().map_err(failed)?.is_empty()
-        && ignored.pending_walks().map_err(failed)?.is_empty()
-    {
+    if ignored.rules()?.is_empty() && ignored.pending_walks()?.is_empty() {
         return Ok(());
     }
     let problem = "a volume with ignore rules cannot join a cluster, because the other nodes could \
@@ -130,7 +128,7 @@ impl Joining<'_> {
         let dir = self.dir;
         let name = &self.options.url.name;
         let directory = Directory::new(&self.options.url).map_err(usage)?;
-        let bridge = Bridge::start(1).map_err(failed)?;
+        let bridge = Bridge::start(1)?;
         let was_member = has_joined(dir) && Identity::exists(dir);
         let start = Instant::now();
         let (view, reservation) = loop {

@@ -115,7 +115,7 @@ impl Node {
             volume: volume.identity.id,
             dir: volume.dir.clone(),
             exposure: Exposure::new(&options.url, &volume.dir),
-            bridge: Bridge::start(RUNTIME_THREADS).map_err(failed)?,
+            bridge: Bridge::start(RUNTIME_THREADS)?,
             directory: Directory::new(&options.url).map_err(usage)?,
             access: StoreAccess::new()?,
             own_peer: OnceLock::new(),
@@ -135,7 +135,7 @@ impl Node {
 
     /// Records this node's own peer server, so that it can be addressed like any other node.
     pub(super) fn set_own(&self, member: &Member) -> Result<()> {
-        let peer = Peer::new(&self.id, member, &self.access.authorization).map_err(failed)?;
+        let peer = Peer::new(&self.id, member, &self.access.authorization)?;
         self.access.add_route(&self.id, member);
         self.own_peer.get_or_init(|| Arc::new(peer));
         Ok(())

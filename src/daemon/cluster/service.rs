@@ -133,7 +133,7 @@ fn serve_peers(elector: &Arc<Elector>, dir: &Path) -> Result<PeerServer> {
         }
     };
 
-    Worker::new("cairn-peers").run(serve).map_err(failed)?;
+    Worker::new("cairn-peers").run(serve)?;
     let bound = receiver.recv().map_err(failed)?;
     let hint = "choose another address with peer=IP:PORT in the cluster's URL";
     let address = bound.map_err(|error| failed(error).with_hint(hint))?;
@@ -342,7 +342,7 @@ impl ClusterService {
             Ok(())
         })?;
 
-        Worker::new("cairn-elect").run(move || elector.run()).map_err(failed)?;
+        Worker::new("cairn-elect").run(move || elector.run())?;
         let mount = self.mount.lock().clone();
         mount.iter().try_for_each(MountLink::start)?;
         self.enlist_store()?;

@@ -71,7 +71,7 @@ impl StoreAccess {
         getrandom::fill(&mut random).map_err(failed)?;
         let token = Secret::new(cid::multibase::Base::Base16Lower.encode(random));
         Ok(Self {
-            authorization: http_client::authorization(&token).map_err(failed)?,
+            authorization: http_client::authorization(&token)?,
             token_digest: token_digest(token.expose()),
             digests: Mutex::default(),
         })
@@ -150,7 +150,7 @@ impl Guest {
     fn register(url: &ClusterUrl) -> Result<Self> {
         let access = Arc::new(StoreAccess::new()?);
         let directory = Arc::new(Directory::new(url).map_err(usage)?);
-        let bridge = Bridge::start(1).map_err(failed)?;
+        let bridge = Bridge::start(1)?;
         let lease = bridge.block_on(register_guest(&directory, &access))?;
 
         let renewal =

@@ -99,25 +99,25 @@ pub(crate) fn merge(
         let copy = copy.map(|copy| CopyRecord { backend: keeper.clone(), ..copy });
         Namespace::merge_copies(&mut record.copies, copy.as_slice());
     });
-    moved.map_err(failed)?;
+    moved?;
 
     // A copy is suspect if it is older than `trusted_since`. The clock may have gone back, so that
     // time must also be later than the newest copy.
-    let records = namespace.backend_records().map_err(failed)?;
+    let records = namespace.backend_records()?;
     let record = records.into_iter().find(|(id, _)| id == keeper).map(|(_, record)| record);
     let newest = namespace.stats().newest.get(keeper).copied().unwrap_or_default();
     let trusted_since = now.max(plus(newest, Duration::from_nanos(1)));
     let record = BackendRecord { trusted_since, ..record.unwrap_or_default() };
-    namespace.set_backend_record(keeper, Some(&record)).map_err(failed)?;
-    namespace.set_backend_record(duplicate, None).map_err(failed)?;
+    namespace.set_backend_record(keeper, Some(&record))?;
+    namespace.set_backend_record(duplicate, None)?;
 
     let notice = format!(
         "backends \"{keeper}\" and \"{duplicate}\" are the same storage and were merged into \
          \"{keeper}\"; nothing was deleted, and its copies will be verified"
     );
     let event = EventRecord::new(now, EventKind::BackendRemoved, duplicate.as_str());
-    namespace.append_event(&event.detail(&notice)).map_err(failed)?;
-    namespace.engine().persist().map_err(failed)?;
+    namespace.append_event(&event.detail(&notice))?;
+    namespace.engine().persist()?;
 
     let mut config = Settings::load(dir).map_err(failed)?.config;
     config.backends.retain(|spec| spec.id != *duplicate);

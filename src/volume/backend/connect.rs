@@ -15,7 +15,7 @@ use cairnfs_backends::{
     Backend, BackendError, BackendSpec, ErrorKind, marker_at, overlaps, refuse_overlap, wrap,
 };
 use cairnfs_base::runtime::progress::unless_stalled_blocking;
-use cairnfs_base::types::error::{Result, failed, usage};
+use cairnfs_base::types::error::{Result, usage};
 
 /// Timeout for opening a backend. After a timeout, a later health probe opens it.
 pub(crate) const OPEN_DEADLINE: Duration = Duration::from_secs(5);
@@ -56,7 +56,7 @@ pub fn refuse_nesting(new: &BackendSpec, others: &[BackendSpec]) -> Result<()> {
             move || are_nested(&path, &other_path)
         };
         // If a disk hangs or fails, the paths are all that can be compared.
-        let inspected = unless_stalled_blocking(OPEN_DEADLINE, inspect).map_err(failed)?.flatten();
+        let inspected = unless_stalled_blocking(OPEN_DEADLINE, inspect)?.flatten();
         let shares_prefix = path.starts_with(&other_path) != other_path.starts_with(&path);
         if inspected.unwrap_or(shares_prefix) {
             return Err(usage(format!(
@@ -169,7 +169,7 @@ pub(crate) fn open_backend_within(
     };
 
     // `open` runs on a thread of its own, which is abandoned if it hangs.
-    let Some(opened) = unless_stalled_blocking(deadline, open).map_err(failed)? else {
+    let Some(opened) = unless_stalled_blocking(deadline, open)? else {
         let text = format!("no response within {deadline:?}; check whether its disk is hung");
         return Ok(Err(BackendError::new(ErrorKind::Timeout, text)));
     };

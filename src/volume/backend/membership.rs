@@ -98,10 +98,10 @@ impl Membership {
 /// Durably deletes the replica records and the state of backend `id`.
 pub fn clear_backend_records(namespace: &Namespace, id: &BackendId) -> Result<()> {
     // `whole` tracks the newest restore point of which each backend has all the data.
-    namespace.whole.forget(id).map_err(failed)?;
+    namespace.whole.forget(id)?;
     let is_draining = false;
-    namespace.facts.note_draining(id, is_draining).map_err(failed)?;
-    namespace.forget_backend(id).map_err(failed)?;
-    namespace.set_backend_record(id, None).map_err(failed)?;
+    namespace.facts.note_draining(id, is_draining)?;
+    namespace.forget_backend(id)?;
+    namespace.set_backend_record(id, None)?;
     namespace.engine().persist().map_err(failed)
 }

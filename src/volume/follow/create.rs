@@ -57,18 +57,17 @@ fn load_follower(
 
     let namespace = new_namespace(dir)?;
     let checkpoints = dir.join("checkpoints");
-    head.download(&discovered.survey.sources_of(&head), &checkpoints).map_err(failed)?;
+    head.download(&discovered.survey.sources_of(&head), &checkpoints)?;
     // Another machine wrote the checkpoint, so its records of local replicas do not apply here.
     let is_own_checkpoint = false;
-    let loaded =
-        load_head(&head, &namespace, &checkpoints, is_own_checkpoint).map_err(failed)?.recovered;
+    let loaded = load_head(&head, &namespace, &checkpoints, is_own_checkpoint)?.recovered;
 
     // The checkpoint's file of patches, which are changes to files that are not in blocks yet, is
     // not needed: a follower reads them from its own copy of the journal.
-    if_exists(std::fs::remove_file(checkpoints.join(PATCH_FILE))).map_err(failed)?;
-    namespace.note_cache(local.role == Some(LocalRole::Cache)).map_err(failed)?;
-    namespace.holdings.save_coverage().map_err(failed)?;
-    Follower::begin(&namespace, Some(&head)).map_err(failed)?;
+    if_exists(std::fs::remove_file(checkpoints.join(PATCH_FILE)))?;
+    namespace.note_cache(local.role == Some(LocalRole::Cache))?;
+    namespace.holdings.save_coverage()?;
+    Follower::begin(&namespace, Some(&head))?;
 
     let backends = discovered.identify(&options.from, loaded.backends)?.backends;
     write_settings(dir, &backends.specs, &loaded.policy, &loaded.definitions)?;

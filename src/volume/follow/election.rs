@@ -151,9 +151,7 @@ pub(crate) fn note_unsurveyed(
         // with another marker, it was wiped or replaced. Other backends have no known marker.
         let marker =
             election.set.voters.iter().find(|(_, id)| **id == spec.id).map(|(store, _)| *store);
-        BackendNote { marker, ..BackendNote::default() }
-            .store(namespace, &spec.id)
-            .map_err(failed)?;
+        BackendNote { marker, ..BackendNote::default() }.store(namespace, &spec.id)?;
     }
     Ok(())
 }

@@ -166,9 +166,9 @@ impl Volume {
             return Ok(Standing::Current);
         }
 
-        self.vfs.commit_all().map_err(failed)?;
+        self.vfs.commit_all()?;
         let history = self.checkpointer.history();
-        match relation_to_backends(&self.namespace, &history, &mut survey).map_err(failed)? {
+        match relation_to_backends(&self.namespace, &history, &mut survey)? {
             Relation::Known => Ok(Standing::Current),
             Relation::Ahead => Ok(Standing::Superseded { conflict: None }),
             Relation::Diverged => {
@@ -252,7 +252,7 @@ impl Volume {
 
     /// Commits all changes, and waits until a backend has each file and the last checkpoint.
     fn upload_everything(&self) -> Result<()> {
-        self.vfs.commit_all().map_err(failed)?;
+        self.vfs.commit_all()?;
         if !self.wait_until(UPLOAD_DEADLINE, || self.local_only_files() == 0) {
             let files = counted(self.local_only_files(), "file is", "files are");
             return Err(refusal_to_hand_over(&format!("{files} on no backend")));
@@ -261,9 +261,9 @@ impl Volume {
 
         // A backend must have this checkpoint, but need not have the newest: one that only records
         // copies may be written during the wait.
-        let sequence = self.checkpointer.write_local().map_err(failed)?;
+        let sequence = self.checkpointer.write_local()?;
         let as_base = false;
-        self.checkpointer.checkpoint_within(as_base, UPLOAD_DEADLINE).map_err(failed)?;
+        self.checkpointer.checkpoint_within(as_base, UPLOAD_DEADLINE)?;
         let has_checkpoint =
             |spec: &BackendSpec| self.checkpointer.sequence_held_by(&spec.id) >= sequence;
         if !self.registry.specs().iter().any(has_checkpoint) {
@@ -319,7 +319,7 @@ impl Volume {
     /// computed.
     pub(crate) fn complete_promotion(&self, former_follower: Option<&Arc<Follower>>) -> Result<()> {
         if let Some(follower) = former_follower {
-            follower.remove_files().map_err(failed)?;
+            follower.remove_files()?;
         }
 
         let replicator = Arc::clone(&self.replicator);

@@ -11,7 +11,7 @@ use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
 
-use cairnfs_base::types::error::{Result, failed};
+use cairnfs_base::types::error::Result;
 use cairnfs_base::types::{Ino, WriterId};
 use cairnfs_replication::{Conflict, Level, Policy, Quorum, Survey};
 
@@ -27,9 +27,7 @@ const MAX_LEFTOVERS: usize = 16;
 pub(crate) fn remove_marker(dir: &Path) -> Result<()> {
     let path = dir.join(MARKER);
     if path.exists() {
-        fs::remove_file(&path)
-            .and_then(|()| File::open(path.with_file_name(""))?.sync_all())
-            .map_err(failed)?;
+        fs::remove_file(&path).and_then(|()| File::open(path.with_file_name(""))?.sync_all())?;
     }
     Ok(())
 }
@@ -37,7 +35,7 @@ pub(crate) fn remove_marker(dir: &Path) -> Result<()> {
 /// Returns every policy that a file of the volume can have.
 fn possible_policies(volume: &Volume) -> Result<Vec<Arc<Policy>>> {
     let mut policies = volume.replicator.policies().all();
-    policies.push(Arc::new(volume.vfs.policy_of(Ino::ROOT).map_err(failed)?));
+    policies.push(Arc::new(volume.vfs.policy_of(Ino::ROOT)?));
     Ok(policies)
 }
 
@@ -71,7 +69,7 @@ pub fn update_marker(volume: &Volume, is_freshly_loaded: bool) -> Result<()> {
 
     let path = volume.dir.join(MARKER);
     if !path.exists() && (is_freshly_loaded || have_backends_caught_up(volume)) {
-        fs::write(path, "").map_err(failed)?;
+        fs::write(path, "")?;
     }
     Ok(())
 }

@@ -33,7 +33,7 @@ impl Volume {
 
         // Tell the filesystem which files must be read from their patches.
         let patched_files = follower.patched_files();
-        self.vfs.tree_reader().publish(&mut || Ok(patched_files.clone())).map_err(failed)?;
+        self.vfs.tree_reader().publish(&mut || Ok(patched_files.clone()))?;
         if let Some(head) = follower.progress().head {
             self.checkpointer.show(&head);
         }
@@ -159,7 +159,7 @@ impl Volume {
         let _membership_lock = self.registry.arrange();
         let config = adopt_settings(&self.dir, &head.manifest, reachable)?;
         self.replicator.policies().define(&config.policy(), &config.policies).map_err(failed)?;
-        self.replicator.load_successions().map_err(failed)?;
+        self.replicator.load_successions()?;
         *self.policy.write() = config.policy();
 
         let current = self.registry.specs();

@@ -12,7 +12,7 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use cairnfs_base::runtime::{base_directory, if_exists, is_closed, is_replaceable, replace_file};
-use cairnfs_base::types::error::{Error, Result, failed, usage};
+use cairnfs_base::types::error::{Error, Result, usage};
 use cairnfs_base::types::{Suggestion, named_path, printable};
 
 use super::adopted::AdoptedFolder;
@@ -108,7 +108,7 @@ pub fn with_same_owner(mountpoint: &Path, volume: &Path) -> Result<PathBuf> {
 pub fn with_same_identity(mountpoint: &Path, volume: &Path) -> Result<PathBuf> {
     let path = with_same_owner(mountpoint, volume)?;
     let id = Identity::load(&path)?.id.to_string();
-    match remembered_id(mountpoint).map_err(failed)? {
+    match remembered_id(mountpoint)? {
         Some(known) if known != id => Err(replaced_volume_error(
             mountpoint,
             volume,

@@ -104,8 +104,8 @@ impl Stages<'_> {
         let is_cache = config.store.role == LocalRole::Cache;
         // Do not evict while replica records may still claim a complete local copy. They are gone
         // if the store is already recorded as a cache, or if this session changes its role.
-        let evicts = is_cache
-            && (self.may_change_store_role() || self.namespace.is_cache_noted().map_err(failed)?);
+        let evicts =
+            is_cache && (self.may_change_store_role() || self.namespace.is_cache_noted()?);
         let options = StoreOptions {
             pack_bytes: config.store.pack_bytes.into(),
             cache_bytes: self.memory.node_cache,
@@ -117,9 +117,7 @@ impl Stages<'_> {
         let index = Arc::new(EngineIndex { engine: Arc::clone(self.namespace.engine()) });
         let store = match handover {
             Some(handover) => Arc::clone(&handover.store),
-            None => {
-                Arc::new(LocalStore::open(&self.dir.join("store"), index, options).map_err(failed)?)
-            }
+            None => Arc::new(LocalStore::open(&self.dir.join("store"), index, options)?),
         };
         if self.mode.is_served && !self.mode.read_only {
             // Set disk space aside, so that files can still be deleted on a full disk.
@@ -173,14 +171,13 @@ impl Stages<'_> {
                 machine,
                 ..ReplicatorOptions::default()
             },
-        )
-        .map_err(failed)?;
+        )?;
 
         replicator.policies().define(&policy, &definitions).map_err(usage)?;
         let fingerprint = policy_fingerprint(&policy, &definitions);
         self.refuse_removed_definitions(&replicator, fingerprint)?;
-        replicator.machine().load_placement().map_err(failed)?;
-        replicator.start_threads(reads_shutdown.clone()).map_err(failed)?;
+        replicator.machine().load_placement()?;
+        replicator.start_threads(reads_shutdown.clone())?;
 
         if has_store_role_changed {
             self.complete_store_role_change(&replicator, store, is_cache)?;
@@ -191,7 +188,7 @@ impl Stages<'_> {
 
     /// Gives the backend table the state that the previous session has stored.
     fn restore_backend_table(&self, is_cache: bool) -> Result<()> {
-        let paused = self.namespace.is_queue_paused().map_err(failed)?;
+        let paused = self.namespace.is_queue_paused()?;
         let table = self.registry.backend_table();
         table.write().set_paused(None, paused);
         table.write().set_local_cache(is_cache);
@@ -217,7 +214,7 @@ impl Stages<'_> {
         }
         // The role change alters the replica counts, so queue the missing replicas.
         if self.role.follower().is_none() {
-            replicator.replan().map_err(failed)?;
+            replicator.replan()?;
         }
         self.namespace.note_cache(is_cache).map_err(failed)
     }
@@ -227,13 +224,13 @@ impl Stages<'_> {
     /// its policies from the leader, and must be able to take over.
     fn refuse_removed_definitions(&self, replicator: &Replicator, fingerprint: u64) -> Result<()> {
         let is_sole_writer = self.role.is_writer() && self.registry.term().get().is_none();
-        let noted = self.namespace.noted_policies().map_err(failed)?;
+        let noted = self.namespace.noted_policies()?;
         if !is_sole_writer || noted.is_none_or(|noted| noted == fingerprint) {
             return Ok(());
         }
 
         for name in replicator.policies().undefined() {
-            if let Some(paths) = replicator.paths_using_policy(&name).map_err(failed)? {
+            if let Some(paths) = replicator.paths_using_policy(&name)? {
                 let file = Config::path(self.dir);
                 let problem = format!(
                     "{} lacks the policy `{name}`, which is used by {paths}",
@@ -250,12 +247,10 @@ impl Stages<'_> {
     /// Requests a background walk of the tree that applies the policies to all files, unless the
     /// stored fingerprint shows that they are unchanged.
     fn apply_changed_policies(&self, fingerprint: u64) -> Result<()> {
-        if !self.mode.read_only
-            && self.namespace.noted_policies().map_err(failed)? != Some(fingerprint)
-        {
+        if !self.mode.read_only && self.namespace.noted_policies()? != Some(fingerprint) {
             // The policies were edited in the file, or an older version stored no fingerprint.
-            self.namespace.request_walk(Ino::ROOT).map_err(failed)?;
-            self.namespace.note_policies(fingerprint).map_err(failed)?;
+            self.namespace.request_walk(Ino::ROOT)?;
+            self.namespace.note_policies(fingerprint)?;
         }
         Ok(())
     }
@@ -324,8 +319,7 @@ impl Stages<'_> {
                 cached_directories: self.memory.cached_directories(),
                 volume_dir: std::os::unix::ffi::OsStrExt::as_bytes(self.dir.as_os_str()).to_vec(),
             },
-        })
-        .map_err(failed)?;
+        })?;
 
         // A frozen filesystem refuses changes.
         vfs.set_frozen(self.role.is_standby());
@@ -334,14 +328,14 @@ impl Stages<'_> {
         // after the changes of any other writer, so delete what was kept for them.
         let is_elected = replicator.registry().term().get().is_some();
         if self.role.is_writer() && !is_elected && !self.mode.read_only {
-            vfs.forget_clients().map_err(failed)?;
+            vfs.forget_clients()?;
         }
 
         let intervals =
             CommitIntervals { local: commit.interval(), replication: commit.replicate_open() };
-        vfs.start_commit_timer(intervals).map_err(failed)?;
+        vfs.start_commit_timer(intervals)?;
         if self.role.is_writer() {
-            vfs.start_sealer(self.shutdown.clone()).map_err(failed)?;
+            vfs.start_sealer(self.shutdown.clone())?;
         }
         Ok(vfs)
     }
@@ -370,12 +364,12 @@ impl Stages<'_> {
 /// All local replica records are removed before a cache evicts anything. After a crash, the next
 /// open repeats this step.
 fn apply_store_role(namespace: &Namespace, is_cache: bool, events: &Events) -> Result<bool> {
-    if namespace.is_cache_noted().map_err(failed)? == is_cache {
+    if namespace.is_cache_noted()? == is_cache {
         return Ok(false);
     }
 
     if is_cache {
-        namespace.forget_backend(&BackendId::local()).map_err(failed)?;
+        namespace.forget_backend(&BackendId::local())?;
     }
 
     let detail = if is_cache {

@@ -66,12 +66,12 @@ pub fn check_tables(dir: &Path) -> Result<Tables> {
         return Ok(Tables::Intact);
     };
 
-    if !old.are_rows_intact().map_err(failed)? {
+    if !old.are_rows_intact()? {
         return Ok(Tables::Damaged);
     }
-    if old.is_block_index_intact().map_err(failed)? {
+    if old.is_block_index_intact()? {
         // Everything is intact, so the engine's note about earlier damage no longer applies.
-        old.forget_damage().map_err(failed)?;
+        old.forget_damage()?;
         return Ok(Tables::Intact);
     }
 
@@ -83,19 +83,17 @@ pub fn check_tables(dir: &Path) -> Result<Tables> {
 /// Builds and commits a stage that has the tables of `old`, with a new index of the block store.
 fn stage_new_block_index(dir: &Path, profile: &Profile, old: EmbeddedEngine) -> Result<()> {
     let stage = dir.join(STAGE_DIR);
-    fs::create_dir(&stage)
-        .and_then(|()| fs::write(stage.join(SAME_TREE_MARKER), ""))
-        .map_err(failed)?;
-    let new = EmbeddedEngine::open(&stage.join("meta"), ENGINE_CACHE_BYTES).map_err(failed)?;
-    old.copy_rows(&new).map_err(failed)?;
+    fs::create_dir(&stage).and_then(|()| fs::write(stage.join(SAME_TREE_MARKER), ""))?;
+    let new = EmbeddedEngine::open(&stage.join("meta"), ENGINE_CACHE_BYTES)?;
+    old.copy_rows(&new)?;
     let index = EngineIndex { engine: Arc::new(new) };
-    reindex(&dir.join("store"), u64::from(profile.chunk_size), &index).map_err(failed)?;
-    index.engine.persist().map_err(failed)?;
+    reindex(&dir.join("store"), u64::from(profile.chunk_size), &index)?;
+    index.engine.persist()?;
 
     // Close both engines, because their files are about to be moved.
     drop((old, index));
 
-    File::open(&stage).and_then(sync_filesystem).map_err(failed)?;
+    File::open(&stage).and_then(sync_filesystem)?;
     replace_file(&stage.join(READY_MARKER), DISCARD_OLD.as_bytes(), READY_MARKER_MODE)
         .map_err(failed)
 }

@@ -96,11 +96,11 @@ fn folders_on(url: &str, scratch: &Path, bridge: &Bridge) -> Result<Vec<HeldFold
     }
 
     let backend = open_reader(&spec, scratch, KeyStore::of_volume(scratch))?.map_err(failed)?;
-    let volumes = volumes_on_backend(&backend, bridge).map_err(failed)?;
+    let volumes = volumes_on_backend(&backend, bridge)?;
     let mut folders = Vec::new();
     for volume in &volumes {
         let read = Surveyed::read(spec.id.clone(), backend.clone(), volume.id, bridge);
-        let backends = vec![read.map_err(failed)?];
+        let backends = vec![read?];
         let survey = Survey { volume: volume.id, bridge: bridge.clone(), backends };
         folders.push(HeldFolder {
             url: url.to_owned(),
@@ -123,10 +123,10 @@ pub fn folders_below(source: &str, failure: &Error) -> Result<Vec<HeldFolder>> {
         return Ok(Vec::new());
     }
 
-    let bridge = Bridge::start(1).map_err(failed)?;
+    let bridge = Bridge::start(1)?;
     let mut folders = Vec::new();
     for url in urls_below(&source, &bridge)? {
-        let scratch = tempfile::tempdir().map_err(failed)?;
+        let scratch = tempfile::tempdir()?;
         // A recovery may get further than this search, so a damaged backend is listed too.
         let found = folders_on(url.as_str(), scratch.path(), &bridge).unwrap_or_else(|error| {
             let contents = error.problem().to_owned();

@@ -1,7 +1,7 @@
 //! Counts the files of a recovered volume, for the report of the recovery.
 
 use cairnfs_base::types::FileKind;
-use cairnfs_base::types::error::{Result, failed};
+use cairnfs_base::types::error::Result;
 use cairnfs_metadata::{MetadataError, Namespace};
 use cairnfs_replication::{LossList, unreadable};
 
@@ -58,12 +58,12 @@ impl FileCount {
     /// Counts the present files of an open volume.
     pub fn of(volume: &Volume) -> Result<Self> {
         let namespace = &volume.namespace;
-        let Totals { files, bytes } = Totals::of(namespace).map_err(failed)?;
+        let Totals { files, bytes } = Totals::of(namespace)?;
 
         let reachable = volume.registry.reachable().into_iter().map(|(id, _)| id).collect();
         let awaiting = volume.vfs.files_awaiting_patches().into_iter().collect();
         let unreadable = unreadable(namespace, &reachable, &awaiting, &mut LossList::default());
-        Ok(Self { files, bytes, unreadable_files: unreadable.map_err(failed)?.files })
+        Ok(Self { files, bytes, unreadable_files: unreadable?.files })
     }
 
     pub fn readable_files(self) -> u64 {

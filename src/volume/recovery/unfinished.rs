@@ -26,7 +26,7 @@ pub(super) fn begin(dir: &Path) -> Result<Lock> {
     let is_no_volume = || Identity::load(dir).is_err_and(|error| error.code == ErrorCode::NotFound);
     if dir.join(RECOVERY_MARKER).exists() && is_no_volume() {
         let lock = Lock::take(dir)?;
-        keep_only_downloads(dir).map_err(failed)?;
+        keep_only_downloads(dir)?;
         return Ok(lock);
     }
 
@@ -39,7 +39,7 @@ pub(super) fn begin(dir: &Path) -> Result<Lock> {
 
     prepare_folder(dir)?;
     let lock = Lock::take(dir)?;
-    fs::write(dir.join(RECOVERY_MARKER), "").map_err(failed)?;
+    fs::write(dir.join(RECOVERY_MARKER), "")?;
     Ok(lock)
 }
 
@@ -58,7 +58,7 @@ pub(super) fn run_resumably<T>(dir: &Path, load: impl FnOnce() -> Result<T>) -> 
         loaded => return loaded,
     };
 
-    let downloads = downloaded_tables(&dir.join("checkpoints")).map_err(failed)?;
+    let downloads = downloaded_tables(&dir.join("checkpoints"))?;
     let has_data =
         |path: &PathBuf| fs::metadata(path).is_ok_and(|file| file.len() >= MIN_RESUMABLE_BYTES);
     if error.code == ErrorCode::Usage || !downloads.iter().any(has_data) {
@@ -83,9 +83,9 @@ pub(crate) fn empty_on_failure<T>(dir: &Path, load: impl FnOnce() -> Result<T>) 
 fn discard(dir: &Path, keep_keys: bool) -> Result<()> {
     let keys = (!keep_keys).then_some(key_store::FOLDER);
     for folder in ["meta", "checkpoints", "events", PACK_INDEX_DIR].into_iter().chain(keys) {
-        remove_all(&dir.join(folder)).map_err(failed)?;
+        remove_all(&dir.join(folder))?;
     }
-    if_exists(fs::remove_file(LossList::path_in(dir))).map_err(failed)?;
+    if_exists(fs::remove_file(LossList::path_in(dir)))?;
     end(dir)
 }
 
@@ -127,7 +127,7 @@ fn keep_only_downloads(dir: &Path) -> io::Result<()> {
 pub(super) fn remove_other_downloads(checkpoints: &Path, manifest: &Manifest) -> Result<()> {
     let own: Vec<PathBuf> =
         manifest.files().map(|file| checkpoints.join(Manifest::local_name(file))).collect();
-    let downloaded = downloaded_tables(checkpoints).map_err(failed)?;
+    let downloaded = downloaded_tables(checkpoints)?;
     downloaded
         .iter()
         .filter(|path| !own.contains(path))

@@ -177,7 +177,7 @@ impl SharedSettings {
     }
 
     pub fn load(dir: &Path) -> Result<Self> {
-        let Some(json) = if_exists(std::fs::read(dir.join(FILE))).map_err(failed)? else {
+        let Some(json) = if_exists(std::fs::read(dir.join(FILE)))? else {
             return Ok(Self::default());
         };
         serde_json::from_slice(&json)

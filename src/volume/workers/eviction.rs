@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use cairnfs_base::runtime::{Activity, Shutdown, Worker};
 use cairnfs_base::telemetry::metrics;
-use cairnfs_base::types::error::{Result, failed};
+use cairnfs_base::types::error::Result;
 use cairnfs_base::types::{Backoff, ByteSize};
 use cairnfs_replication::{CacheState, Evictor};
 use cairnfs_store::LocalStore;
@@ -181,7 +181,7 @@ pub fn update_gauges(volume: &Volume) {
 
 /// Runs one eviction pass for `cairn gc --backend local --run`. Returns the bytes evicted.
 pub fn evict_now(volume: &Volume) -> Result<u64> {
-    let pass = volume.evictor.pass().map_err(failed)?;
+    let pass = volume.evictor.pass()?;
     Ok(pass.map_or(0, |pass| pass.bytes))
 }
 

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cairnfs_base::runtime::{Next, Schedule, Shutdown, Worker, failpoint};
-use cairnfs_base::types::error::{Result, failed};
+use cairnfs_base::types::error::Result;
 use cairnfs_base::types::{BackendId, ByteSize, counted};
 use cairnfs_metadata::{EventKind, MoveKind, MoveRecord};
 use cairnfs_replication::{
@@ -94,7 +94,7 @@ impl MigrationWorker {
             return Ok(last.remaining);
         }
 
-        let remaining = Evacuation::new(&self.replicator).run(from, successor).map_err(failed)?;
+        let remaining = Evacuation::new(&self.replicator).run(from, successor)?;
         self.evacuations
             .lock()
             .insert(from.clone(), LastEvacuation { attempted_at: Instant::now(), remaining });
@@ -132,7 +132,7 @@ impl MigrationWorker {
         }
 
         self.journal.request_sealing();
-        self.checkpointer.write_local().map_err(failed)?;
+        self.checkpointer.write_local()?;
         Ok(false)
     }
 
@@ -172,7 +172,7 @@ impl MigrationWorker {
 
     /// Advances every job by one step and finalizes the completed ones.
     pub fn step(&self) -> Result<()> {
-        for (number, record, report) in self.replicator.move_some().map_err(failed)? {
+        for (number, record, report) in self.replicator.move_some()? {
             if !report.finished {
                 continue;
             }
@@ -203,15 +203,15 @@ impl MigrationWorker {
                 failpoint::reach("daemon.replace.emptied");
                 self.membership.forget(from)?;
                 failpoint::reach("daemon.replace.forgotten");
-                self.replicator.machine().end_move(number).map_err(failed)?;
+                self.replicator.machine().end_move(number)?;
             } else {
-                self.replicator.end_move(number, &record).map_err(failed)?;
+                self.replicator.end_move(number, &record)?;
             }
 
-            self.membership.namespace.engine().persist().map_err(failed)?;
+            self.membership.namespace.engine().persist()?;
             self.membership.events.emit(EventKind::MoveFinished, &job_name(&record), &detail);
             self.membership.events.flush();
-            self.replicator.replan().map_err(failed)?;
+            self.replicator.replan()?;
         }
 
         Ok(())

@@ -167,29 +167,28 @@ impl RecoveryWorker {
         let mut survey = self.survey();
         let journal = survey.read_journal();
         let history = self.checkpointer.history();
-        journal.copy.save_patches(&history.vector, self.checkpointer.dir()).map_err(failed)?;
+        journal.copy.save_patches(&history.vector, self.checkpointer.dir())?;
         // Once every backend's journal has been read, a patch that is still missing is lost.
         let is_final =
             journal.failures.is_empty() && survey.backends.len() == self.registry.specs().len();
-        let patches = SavedPatches::open(self.checkpointer.dir()).map_err(failed)?;
+        let patches = SavedPatches::open(self.checkpointer.dir())?;
 
-        self.vfs.repair_held_files(&patches, is_final).map_err(failed)?;
+        self.vfs.repair_held_files(&patches, is_final)?;
         // The other side of a conflict may have later changes to the same files.
         if self.is_tree_current(&survey) && self.checkpointer.conflicts().is_empty() {
-            let rolled_back =
-                self.vfs.replay_awaited_patches(&patches, is_final).map_err(failed)?;
+            let rolled_back = self.vfs.replay_awaited_patches(&patches, is_final)?;
             self.report_rolled_back(&rolled_back)?;
         } else if !self.vfs.files_awaiting_patches().is_empty() {
             tracing::info!("some files stay unreadable, because a backend may have newer changes");
         }
-        patches.remove().map_err(failed)?;
+        patches.remove()?;
         Ok(!self.awaits_journal())
     }
 
     fn report_rolled_back(&self, files: &[Ino]) -> Result<()> {
         let mut unsent = Unsent::default();
         for ino in files {
-            if let Some(path) = self.namespace.path_of(*ino).map_err(failed)? {
+            if let Some(path) = self.namespace.path_of(*ino)? {
                 unsent.earlier.add_path(&path);
             }
         }
@@ -244,11 +243,11 @@ impl RecoveryWorker {
     /// Returns each file whose content is on no backend to an earlier version, or else removes it
     /// or records it as lost. Returns false if the backends cannot tell yet which files those are.
     fn complete_rollback(&self, remove: RemoveFile<'_>) -> Result<bool> {
-        let Some(pending) = PendingRollback::load(&self.namespace).map_err(failed)? else {
+        let Some(pending) = PendingRollback::load(&self.namespace)? else {
             return Ok(true);
         };
         let Some(lost) = self.find_lost()? else { return Ok(false) };
-        let files = names_of_contents(&self.namespace, &lost).map_err(failed)?;
+        let files = names_of_contents(&self.namespace, &lost)?;
         let Some(patches) = self.fetch_patches(&files)? else { return Ok(false) };
 
         let mut unsent = Unsent::default();
@@ -261,16 +260,16 @@ impl RecoveryWorker {
             }
 
             // The record of an upload has gone with its backend, if that was removed.
-            let inode = self.namespace.inode(file.ino).map_err(failed)?;
+            let inode = self.namespace.inode(file.ino)?;
             let was_acknowledged = !pending.was_unrecorded(&file.root)
-                || may_be_acknowledged(&self.namespace, &inode).map_err(failed)?;
+                || may_be_acknowledged(&self.namespace, &inode)?;
 
             let outcome = self.vfs.roll_back(file.ino, &file.root, &patches);
-            match outcome.map_err(failed)? {
+            match outcome? {
                 Rollback::Restored => {
                     has_undone_acknowledged |= was_acknowledged;
                     restored.insert(file.ino);
-                    unsent.earlier.add(&self.namespace, file.parent, &file.name).map_err(failed)?;
+                    unsent.earlier.add(&self.namespace, file.parent, &file.name)?;
                 }
                 Rollback::NoFallback => {
                     // The file has no earlier version. It is removed if its upload was never
@@ -282,7 +281,7 @@ impl RecoveryWorker {
                     } else {
                         &mut unreadable
                     };
-                    list.add(&self.namespace, file.parent, &file.name).map_err(failed)?;
+                    list.add(&self.namespace, file.parent, &file.name)?;
                 }
                 Rollback::Rebuilt | Rollback::NotNeeded => {}
             }
@@ -294,13 +293,13 @@ impl RecoveryWorker {
         }
 
         self.report_lost_changes(&unsent, has_undone_acknowledged)?;
-        pending.end(&self.namespace).map_err(failed)?;
-        self.namespace.engine().persist().map_err(failed)?;
-        patches.remove().map_err(failed)?;
+        pending.end(&self.namespace)?;
+        self.namespace.engine().persist()?;
+        patches.remove()?;
 
         // The remaining contents without a copy are those of snapshots and of unreadable files.
         let is_cancelled = || self.shutdown.is_triggered();
-        self.replicator.lost_contents().search_nodes(&is_cancelled).map_err(failed)?;
+        self.replicator.lost_contents().search_nodes(&is_cancelled)?;
         Ok(true)
     }
 
@@ -314,7 +313,7 @@ impl RecoveryWorker {
             if !journal.failures.is_empty() || survey.backends.len() < self.registry.specs().len() {
                 return Ok(None);
             }
-            journal.copy.save_patches(&self.checkpointer.history().vector, dir).map_err(failed)?;
+            journal.copy.save_patches(&self.checkpointer.history().vector, dir)?;
         }
 
         SavedPatches::open(dir).map(Some).map_err(failed)
@@ -333,12 +332,12 @@ impl RecoveryWorker {
         }
 
         let found = PendingRollback::find_lost(&self.namespace, &survey, self.clock.now());
-        let Some(absent) = found.map_err(failed)? else { return Ok(None) };
+        let Some(absent) = found? else { return Ok(None) };
         let mut lost = HashSet::new();
         for root in absent {
             // A cache has no replica records of its own, and evicts a file only after its upload.
-            let is_here = self.replicator.is_here(&root).map_err(failed)?;
-            let record = self.namespace.content(&root).map_err(failed)?;
+            let is_here = self.replicator.is_here(&root)?;
+            let record = self.namespace.content(&root)?;
             if !is_here && record.is_some_and(|record| !record.is_elsewhere()) {
                 lost.insert(root);
             }

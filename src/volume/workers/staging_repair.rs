@@ -97,9 +97,9 @@ impl RepairWorker {
         let mut history = self.checkpointer.history();
         let own_stream = self.checkpointer.segment_id(0).stream.to_string();
         history.merge(&[(own_stream, u64::MAX)].into());
-        let dir = tempfile::tempdir_in(self.checkpointer.dir()).map_err(failed)?;
-        journal.copy.save_patches(&history.vector, dir.path()).map_err(failed)?;
-        let patches = SavedPatches::open(dir.path()).map_err(failed)?;
+        let dir = tempfile::tempdir_in(self.checkpointer.dir())?;
+        journal.copy.save_patches(&history.vector, dir.path())?;
+        let patches = SavedPatches::open(dir.path())?;
 
         self.note_damage()?;
 

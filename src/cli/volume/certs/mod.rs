@@ -125,7 +125,7 @@ pub(super) fn certs(request: &Certs, output: &Output) -> Result<()> {
     if request.valid_for.is_zero() || request.valid_for > authority::LIFETIME {
         return Err(usage("--valid-for must be above 0, and at most 30 years"));
     }
-    let dir = &std::path::absolute(&request.dir).map_err(failed)?;
+    let dir = &std::path::absolute(&request.dir)?;
     let stored = load_layout(dir)?;
     let is_new = stored.is_none();
     let mut layout = layout_for(request, dir, stored)?;

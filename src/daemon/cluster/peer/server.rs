@@ -232,9 +232,9 @@ fn run_on_leader(elector: &Elector, request: PeerRequest) -> Result<Value> {
         PeerRequest::Publish => {
             let volume = state.volume()?;
             volume.await_replay()?;
-            volume.vfs.commit_all().map_err(failed)?;
-            await_backlog(&volume.replicator).map_err(failed)?;
-            encode(&volume.vfs.sync_directory(Ino::ROOT).map_err(failed)?)
+            volume.vfs.commit_all()?;
+            await_backlog(&volume.replicator)?;
+            encode(&volume.vfs.sync_directory(Ino::ROOT)?)
         }
         PeerRequest::HandOver(successor) => encode(&elector.hand_over(&successor)?),
         _ => Err(usage("this request is not for the leader")),
@@ -285,7 +285,7 @@ async fn handle_record(State(server): State<Server>, record: Bytes) -> Json<Repl
     let store = move |elector: &Elector| {
         let follower = elector.state.volume()?.follower.clone();
         let follower = follower.ok_or_else(|| failed("the node is not following"))?;
-        encode(&follower.receive(&record).map_err(failed)?)
+        encode(&follower.receive(&record)?)
     };
     Json(server.blocking(store).await.into())
 }

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use cairnfs_base::types::error::{Result, failed};
+use cairnfs_base::types::error::Result;
 use cairnfs_base::types::{BackendId, Ino, printable_path};
 use cairnfs_metadata::{ContentKeeper, HistoryContents, Namespace};
 use cairnfs_store::{LocalStore, StoreUsage};
@@ -46,7 +46,7 @@ pub(super) fn missing_bytes(usage: &StoreUsage, limits: &AlarmLimits, margin_byt
 /// Returns the names of the snapshots that the user could remove, which excludes the held ones.
 fn removable_snapshots(namespace: &Namespace) -> Result<HashMap<ContentKeeper, String>> {
     let mut names = HashMap::new();
-    for (name, top, _) in namespace.snapshots().map_err(failed)? {
+    for (name, top, _) in namespace.snapshots()? {
         let keeper = ContentKeeper::Snapshot(Ino::ROOT.in_tree_of(top));
         names.insert(keeper, printable_path(name.as_bytes()));
     }
@@ -133,7 +133,7 @@ impl HistoryMeter {
 
     fn measure(&self, max_rows: u64) -> Result<HistorySpace> {
         let HistoryContents { contents, is_complete } =
-            self.namespace.history_only.search(max_rows, &|_| true).map_err(failed)?;
+            self.namespace.history_only.search(max_rows, &|_| true)?;
 
         let is_cache = self.store.budget().is_some();
         let mut bytes = BTreeMap::<String, u64>::new();
@@ -141,7 +141,7 @@ impl HistoryMeter {
         for content in &contents {
             let size = content.record.stored_bytes();
             // A cache records no replica.
-            let is_cached = is_cache && self.store.locate(&content.root).map_err(failed)?.is_some();
+            let is_cached = is_cache && self.store.locate(&content.root)?.is_some();
             let copies = content.record.good_copies().map(|copy| copy.backend.clone());
             for location in copies.chain(is_cached.then(BackendId::local)) {
                 *bytes.entry(location.to_string()).or_default() += size;

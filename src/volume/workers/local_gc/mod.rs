@@ -401,7 +401,7 @@ impl Collector {
             return Ok(Some(first.report));
         }
 
-        self.sole_copies.upload_within(UPLOAD_TIMEOUT).map_err(failed)?;
+        self.sole_copies.upload_within(UPLOAD_TIMEOUT)?;
         Ok(Some(match self.run_pass(Attempt::Last)? {
             Some(second) => first.report.followed_by(second.report),
             None => CollectReport { more: true, ..first.report },
@@ -419,7 +419,7 @@ impl Collector {
     /// Offloads the contents that only snapshots need, if the disk is short of space. A cache evicts
     /// them instead.
     fn offload_if_short(&self) -> Result<Offloaded> {
-        let usage = self.store.usage().map_err(failed)?;
+        let usage = self.store.usage()?;
         let ByteSize(used_bytes) = self.runtime_settings.read().capacity.local_alarm_bytes;
         let limits = AlarmLimits { full_percent: self.full_percent, used_bytes };
         let margin_bytes = low_space_bytes(&usage);
@@ -436,15 +436,14 @@ impl Collector {
         let is_candidate = |record: &ContentRecord| {
             record.is_pin() && !record.is_offloaded() && record.ignored_refs == 0
         };
-        let found = self.namespace.history_only.search(u64::MAX, &is_candidate).map_err(failed)?;
+        let found = self.namespace.history_only.search(u64::MAX, &is_candidate)?;
         let offloaded = offload_history(
             &self.replicator,
             &self.evictor,
             found.contents,
             wanted_bytes,
             short_since,
-        )
-        .map_err(failed)?;
+        )?;
         if offloaded.bytes > 0 {
             let size = ByteSize(offloaded.bytes);
             let detail = format!("{size} that only snapshots need are now on the backends alone");
@@ -461,7 +460,7 @@ impl Collector {
         // runs low, so the program that is filling the disk would take whatever was released here.
         let _reclaiming = self.namespace.engine().reclaiming();
         // Delete the incomplete snapshots that a crash has left.
-        self.namespace.finish_snapshots().map_err(failed)?;
+        self.namespace.finish_snapshots()?;
         let is_cancelled = || self.shutdown.is_triggered();
         if let Err(error) = self.replicator.lost_contents().search_nodes(&is_cancelled) {
             tracing::warn!(%error, "cannot look for the files that have no good copy");
@@ -478,14 +477,14 @@ impl Collector {
         failpoint::reach("daemon.collect.marked");
 
         self.mark_incomplete_points(&versions.lost)?;
-        self.checkpointer.write_local().map_err(failed)?;
+        self.checkpointer.write_local()?;
         failpoint::reach("daemon.collect.checkpointed");
 
         self.remove_rows(droppable.as_ref())?;
         // A file needs a fallback, the earlier content that a recovery can use instead, only while
         // its present content is waiting to be replicated.
         let retention = self.retention();
-        self.namespace.fallbacks.sweep(&|root| retention.is_waiting(root)).map_err(failed)?;
+        self.namespace.fallbacks.sweep(&|root| retention.is_waiting(root))?;
         failpoint::reach("daemon.collect.rows_removed");
 
         // During shutdown, treat every block as live so that the sweep ends quickly.
@@ -494,10 +493,10 @@ impl Collector {
             self.namespace.engine().persist().map_err(|error| StoreError::Index(error.to_string()))
         };
         let files_in_use = || staged_files(&self.namespace);
-        let report = collection.run(&is_live, &files_in_use, &mut persist).map_err(failed)?;
+        let report = collection.run(&is_live, &files_in_use, &mut persist)?;
 
         if versions.is_crowded && !versions.needs_second_pass {
-            self.sole_copies.start().map_err(failed)?;
+            self.sole_copies.start()?;
         }
         Ok(Some(Pass { report, needs_second_pass: versions.needs_second_pass }))
     }
@@ -508,7 +507,7 @@ impl Collector {
         if lost.is_empty() {
             return Ok(());
         }
-        let names = self.namespace.points.mark_incomplete(lost).map_err(failed)?;
+        let names = self.namespace.points.mark_incomplete(lost)?;
         let points = match names.as_slice() {
             [] => return Ok(()),
             [only] => format!("restore point {only} is"),
@@ -568,7 +567,7 @@ impl Collector {
             }
             if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         });
-        scanned.map_err(failed)?;
+        scanned?;
         outcome?;
 
         let versions = match &mut droppable {
@@ -588,7 +587,7 @@ impl Collector {
     /// Marks the *base* of each staged file, which is the content that its uncommitted writes
     /// modify. That is normally its inode's content, but the two may differ.
     fn mark_staged_bases(&self, mark: &mut Mark) -> Result<(), MarkError> {
-        for (_, staged) in self.namespace.staged().map_err(failed)? {
+        for (_, staged) in self.namespace.staged()? {
             let Some(base) = staged.base else { continue };
             // A cache may hold only part of the base, as with any pin.
             let is_cache = self.store.budget().is_some();
@@ -616,10 +615,9 @@ impl Collector {
     /// Creates the selector of earlier versions, with the space that the disk and the cache can
     /// spare.
     fn selector(&self, attempt: Attempt) -> Result<Selector<'_>> {
-        let usage = self.store.usage().map_err(failed)?;
+        let usage = self.store.usage()?;
         let spare_bytes = usage.available_bytes.checked_sub(low_space_bytes(&usage));
-        let cache_share =
-            self.store.retained_capacity().map_err(failed)?.map(|bytes| bytes / CACHE_DIVISOR);
+        let cache_share = self.store.retained_capacity()?.map(|bytes| bytes / CACHE_DIVISOR);
 
         let budget_bytes = cache_share.unwrap_or(u64::MAX);
         let space = match spare_bytes {
@@ -712,8 +710,7 @@ impl Collector {
 
         let mut after = None;
         loop {
-            let page =
-                self.namespace.contents_page(after.as_ref(), REMOVE_BATCH).map_err(failed)?;
+            let page = self.namespace.contents_page(after.as_ref(), REMOVE_BATCH)?;
             let Some((last, _)) = page.last() else { return Ok(()) };
             after = Some(*last);
 
@@ -728,7 +725,7 @@ impl Collector {
 
                 let is_old = record.accessed_s < oldest_s;
                 if is_old && needed_rows.is_none() {
-                    needed_rows = Some(self.needed_rows().map_err(failed)?);
+                    needed_rows = Some(self.needed_rows()?);
                 }
                 if is_old && needed_rows.as_ref().is_some_and(|rows| !rows.contains(root)) {
                     expired.push(*root);
@@ -738,8 +735,8 @@ impl Collector {
             }
 
             // With a cutoff of `i64::MIN`, no row counts as expired.
-            self.namespace.remove_unreferenced(&unexpired, (now_s, i64::MIN)).map_err(failed)?;
-            self.namespace.remove_unreferenced(&expired, (now_s, oldest_s)).map_err(failed)?;
+            self.namespace.remove_unreferenced(&unexpired, (now_s, i64::MIN))?;
+            self.namespace.remove_unreferenced(&expired, (now_s, oldest_s))?;
         }
     }
 }

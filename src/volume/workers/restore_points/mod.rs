@@ -236,10 +236,8 @@ impl RestorePointKeeper {
     fn create_at_mount(&self, vfs: &Vfs) -> Result<()> {
         let Some(interval) = self.config.interval() else { return Ok(()) };
         let has_files = self.config.quiet().is_some() && self.namespace.stats().files > 0;
-        if (has_files || self.is_overdue(interval))
-            && vfs.unchanged_point_state().map_err(failed)?.is_none()
-        {
-            vfs.create_restore_point(PointKind::BeforeBurst).map_err(failed)?;
+        if (has_files || self.is_overdue(interval)) && vfs.unchanged_point_state()?.is_none() {
+            vfs.create_restore_point(PointKind::BeforeBurst)?;
         }
         Ok(())
     }
@@ -253,7 +251,7 @@ impl RestorePointKeeper {
             (Some(quiet), Some(latest)) => latest.elapsed() >= quiet,
             _ => false,
         };
-        let differs_from_newest_point = vfs.unchanged_point_state().map_err(failed)?.is_none();
+        let differs_from_newest_point = vfs.unchanged_point_state()?.is_none();
         if differs_from_newest_point {
             // Points before bursts are rate-limited, so each takes a permit.
             let kind = if is_quiet && vfs.bursts().take_permit(BurstSign::Strong) {
@@ -269,7 +267,7 @@ impl RestorePointKeeper {
                 }
                 return Ok(());
             };
-            vfs.create_restore_point(kind).map_err(failed)?;
+            vfs.create_restore_point(kind)?;
             unsaved.commits = self.namespace.commits();
             unsaved.clear();
         } else if is_quiet || self.config.quiet().is_none() || unsaved.latest_request.is_none() {
@@ -294,7 +292,7 @@ impl RestorePointKeeper {
             match held.and_then(extent_of) {
                 // The user has just removed it.
                 Err(MetadataError::NotFound) => return Ok(()),
-                held => held.map_err(failed)?,
+                held => held?,
             };
 
         // The command must be one line of text, so it names only as much of the path as is that.
@@ -358,7 +356,7 @@ impl RestorePointKeeper {
         if is_on {
             let suspect_point = losses.suspect(&self.namespace).map(|suspect| suspect.point);
             let is_expiring = expired.iter().any(|number| Some(*number) != suspect_point);
-            if !losses.update(vfs, is_expiring).map_err(failed)? {
+            if !losses.update(vfs, is_expiring)? {
                 // An idle volume is not polled, so keep it awake until the losses have been
                 // counted.
                 if losses.needs_recount(vfs) {
@@ -400,7 +398,7 @@ impl RestorePointKeeper {
 
         for (id, _) in self.registry.reachable() {
             if self.whole_points.has_caught_up(&id) {
-                self.whole_points.abandon(&id).map_err(failed)?;
+                self.whole_points.abandon(&id)?;
             }
         }
         Ok(())
@@ -429,16 +427,16 @@ impl RestorePointKeeper {
     /// Deletes the versions and deltas of removed points, and updates the references of held ones.
     pub fn sweep(&self) -> Result<()> {
         let is_cancelled = || self.shutdown.is_triggered();
-        self.namespace.versions.sweep_versions(self.clock.now(), &is_cancelled).map_err(failed)?;
+        self.namespace.versions.sweep_versions(self.clock.now(), &is_cancelled)?;
         let is_local = |block: &Cid| {
             self.store.contains(block).map_err(|error| MetadataError::Storage(error.to_string()))
         };
         for _ in 0..SWEEP_ATTEMPTS {
-            if self.namespace.deltas.sweep_deltas(self.clock.now(), &is_local).map_err(failed)? {
+            if self.namespace.deltas.sweep_deltas(self.clock.now(), &is_local)? {
                 break;
             }
             let Some(vfs) = self.vfs.upgrade() else { break };
-            vfs.finish_restore_point().map_err(failed)?;
+            vfs.finish_restore_point()?;
         }
         Ok(())
     }
