@@ -32,6 +32,17 @@ pub const VIEWPORTS: [Viewport; 3] = [
     Viewport { name: "phone", width: 360, is_dark: false },
 ];
 
+/// The text of a page, which is printed if the test fails.
+struct ShownOnPanic(String);
+
+impl Drop for ShownOnPanic {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            eprintln!("the page shows:\n{}", self.0);
+        }
+    }
+}
+
 /// A browser session with a single window.
 pub struct Chromium {
     driver: Child,
@@ -153,6 +164,32 @@ impl Chromium {
         self.post(&format!("{}/value", self.find(css)), &json!({ "text": text }));
     }
 
+    /// Replaces the text of a field.
+    pub fn fill(&self, css: &str, text: &str) {
+        self.post(&format!("{}/clear", self.find(css)), &json!({}));
+        self.write(css, text);
+    }
+
+    /// Drops a file or folder just inside the bottom right corner of an element.
+    pub fn drop_in_corner(&self, css: &str, path: &Path) {
+        let corner = self.run(&format!(
+            "const box = document.querySelector({css:?}).getBoundingClientRect();
+             return [box.right - 6, box.bottom - 6]"
+        ));
+        let data = json!({ "items": [], "files": [path], "dragOperationsMask": 1 });
+        for kind in ["dragEnter", "dragOver", "drop"] {
+            let event = json!({ "type": kind, "x": corner[0], "y": corner[1], "data": data });
+            self.devtools("Input.dispatchDragEvent", &event);
+        }
+    }
+
+    pub fn save_downloads_in(&self, dir: &Path) {
+        self.devtools(
+            "Browser.setDownloadBehavior",
+            &json!({ "behavior": "allow", "downloadPath": dir }),
+        );
+    }
+
     /// Presses `keys` in order on the focused element.
     pub fn press(&self, keys: &[&str]) {
         let each = keys.iter().flat_map(|key| {
@@ -166,9 +203,19 @@ impl Chromium {
         self.run("return document.body.innerText").as_str().unwrap().to_owned()
     }
 
+    /// Returns the visible text of the first element that matches `css`, or nothing without one.
+    pub fn text_of(&self, css: &str) -> String {
+        let text = self.run(&format!("return document.querySelector({css:?})?.innerText ?? ''"));
+        text.as_str().unwrap().to_owned()
+    }
+
     /// Waits until the page contains `text`.
     pub fn wait_for(&self, text: &str) {
-        wait_until(text, || self.text().contains(text));
+        let mut shown = ShownOnPanic(String::new());
+        wait_until(text, || {
+            shown.0 = self.text();
+            shown.0.contains(text)
+        });
     }
 
     /// Saves a full-page screenshot in `target/tmp/screenshots` for manual inspection, in the long

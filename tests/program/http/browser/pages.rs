@@ -1,21 +1,16 @@
-//! Tests of the dashboard in a real browser.
+//! The layout and accessibility of every page, and the main tasks on them.
 
 use std::fs;
 
 use serde_json::{Value, json};
 
-use super::dashboard_restores::restore_point;
-use crate::support::{Chromium, HttpMount, VIEWPORTS, Volume, World, installed, wait_until};
+use super::{copies_on, enter};
+use crate::http::dashboard_restores::restore_point;
+use crate::support::{Chromium, HttpMount, VIEWPORTS, World, installed, wait_until};
 
 /// A file name too long for any column.
 const LONG: &str = "minutes of the general assembly of the society for the care of very long file names, \
                     second_revised_and_corrected_edition_without_a_single_place_to_break.pdf";
-
-/// Signs the browser in, as `cairn open` does.
-fn enter(browser: &Chromium, volume: &Volume<'_>) {
-    browser.open(volume.cairn(&["open"]).ok().stdout.trim());
-    browser.wait_for("Recent events");
-}
 
 /// Returns the source of axe-core, the accessibility checker.
 fn rules() -> String {
@@ -66,6 +61,9 @@ fn pages_are_accessible_on_desktop_dark_and_mobile() {
         ("backends", "/backends"),
         ("backend", "/backends/b"),
         ("removal", "/backends/b/remove"),
+        ("move", "/move"),
+        ("rebalance", "/move?do=rebalance"),
+        ("trash", "/trash"),
         ("kinds", "/add-backend"),
         ("form", "/add-backend?kind=s3"),
         ("cluster", "/cluster"),
@@ -94,6 +92,14 @@ fn pages_are_accessible_on_desktop_dark_and_mobile() {
                 .some((link) => link.getBoundingClientRect().right > innerWidth)";
             if browser.run(clipped) == true {
                 wrong.push(format!("{at}: a navigation link is off the screen"));
+            }
+
+            // A link within a sentence is exempt, as in WCAG 2.5.5.
+            let small = "return [...document.querySelectorAll('button, .button, nav a, summary, select, td > div > a')]
+                .filter((control) => control.checkVisibility() && control.getBoundingClientRect().height < 44)
+                .map((control) => control.outerHTML).join()";
+            if viewport.name == "phone" && browser.run(small) != "" {
+                wrong.push(format!("{at}: too small for a finger: {}", browser.run(small)));
             }
 
             // Dark mode changes only colours, and the phone viewport only layout.
@@ -138,7 +144,7 @@ fn deleted_file_is_restored_in_three_clicks() {
         browser.click(&format!("a[aria-label='Restore /docs/thesis/{name}.tex']"));
         browser.wait_for("Brought back: 1 file");
         browser.click("button[value=restore]");
-        browser.wait_for("Restored 1 file");
+        browser.wait_for("Restored /docs/thesis");
         assert_eq!(fs::read_to_string(path(name)).unwrap(), name);
     }
 
@@ -210,7 +216,7 @@ fn browser_uploads_replicates_and_shows_outage() {
          }}"
     ));
 
-    browser.wait_for("1 pin has a copy on");
+    browser.wait_for("Copied 1 file to");
     assert!(copies().contains(&other.to_owned()));
 
     // The page updates by itself when a disk is disconnected and reconnected.
@@ -222,7 +228,7 @@ fn browser_uploads_replicates_and_shows_outage() {
     fs::rename(world.path("gone"), world.path("b")).unwrap();
     open("/backends/b");
     browser.click("button[value=recover]");
-    browser.wait_for("b is reachable");
+    browser.wait_for("b is in service");
     open("/backends");
     wait_until("the backend is up", || !browser.text().contains("unreachable"));
 
@@ -240,11 +246,7 @@ fn browser_edits_settings_bulk_copies_and_drains() {
     let volume = world.volume(&["b", "c"], "min=1,target=2,max=3,prefer=b");
     let site = HttpMount::new(&volume);
     let open = |path: &str| browser.open(&format!("{}{path}", site.url));
-    let copies = |id: &str| {
-        let status = volume.status();
-        let all = status["backends"].as_array().unwrap().iter();
-        all.filter(|one| one["id"] == id).find_map(|one| one["copies"].as_u64())
-    };
+    let copies = |id: &str| copies_on(&volume, id);
 
     for number in 0..5 {
         fs::write(site.mount.path(&number.to_string()), number.to_string()).unwrap();
@@ -254,13 +256,13 @@ fn browser_edits_settings_bulk_copies_and_drains() {
     assert_eq!((copies("b"), copies("c")), (Some(5), Some(0)));
     enter(&browser, &volume);
     open("/policies");
-    browser.run("document.getElementById('replication.automatic').value = 'false'");
+    browser.click("[name='replication.automatic'] option[value=false]");
     browser.click("button[value=settings]");
     wait_until("the setting is saved", || volume.status()["queue"]["automatic"] == false);
     open("/pins");
     browser.click("[data-all] input");
     browser.click("[data-drop][value=c]");
-    browser.wait_for("5 pins have a copy on c.");
+    browser.wait_for("Copied 5 files to c.");
     assert_eq!(copies("c"), Some(5));
 
     open("/backends/b");
