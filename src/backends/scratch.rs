@@ -18,8 +18,10 @@ use crate::spec::BackendSpec;
 pub struct Scratch {
     /// The backend to create there.
     pub spec: BackendSpec,
-    parent: Arc<dyn PlainFolder>,
-    name: String,
+    /// The files among which the folder is.
+    files: Arc<dyn PlainFolder>,
+    /// Its path there, with a final slash.
+    folder: String,
 }
 
 /// Returns `spec` with another path in its URL.
@@ -35,12 +37,19 @@ impl Scratch {
     pub fn for_unused(spec: &BackendSpec, bridge: &Bridge) -> Result<Option<Self>, BackendError> {
         let url = Url::parse(&spec.url).map_err(BackendError::invalid)?;
         let mut path = url.path().trim_end_matches('/');
+        let name = format!("{SCRATCH_PREFIX}{}", uuid::Uuid::new_v4().simple());
         let mut is_ancestor = false;
         loop {
             let (opened, folder) = open_with_folder(&with_path(spec, &url, path));
             let parent = match (opened, folder) {
                 (Err(error), Some(folder)) if error.source_as::<NoMarker>().is_some() => folder,
                 (Ok(_), Some(folder)) if is_ancestor => folder,
+                // The root of a server exists, but is no valid location for every kind.
+                (_, None) if is_ancestor && path.is_empty() => {
+                    let spec = with_path(spec, &url, &format!("/{name}"));
+                    let (_, files) = open_with_folder(&spec);
+                    return Ok(files.map(|files| Self { spec, files, folder: "/".to_owned() }));
+                }
                 // A server that is silent would only be waited for once more.
                 (Err(error), Some(_)) if !is_ancestor => return Err(error),
                 _ => return Ok(None),
@@ -51,9 +60,8 @@ impl Scratch {
                 (Ok(Occupancy::Missing), Some((above, _))) => path = above,
                 (Ok(Occupancy::InUse), _) if !is_ancestor => return Ok(None),
                 (Ok(Occupancy::Empty | Occupancy::InUse), _) => {
-                    let name = format!("{SCRATCH_PREFIX}{}", uuid::Uuid::new_v4().simple());
                     let spec = with_path(spec, &url, &format!("{path}/{name}"));
-                    return Ok(Some(Self { spec, parent, name }));
+                    return Ok(Some(Self { spec, files: parent, folder: format!("{name}/") }));
                 }
                 _ => return Ok(None),
             }
@@ -63,6 +71,6 @@ impl Scratch {
 
     /// Removes the folder with everything in it.
     pub async fn remove(&self) -> Result<(), BackendError> {
-        self.parent.remove_tree(&format!("{}/", self.name)).await
+        self.files.remove_tree(&self.folder).await
     }
 }

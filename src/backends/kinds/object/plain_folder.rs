@@ -122,7 +122,12 @@ impl PlainFolder for ObjectFolder {
     }
 
     async fn remove_tree(&self, folder: &str) -> Result<()> {
-        debug_assert!(folder.starts_with(SCRATCH_PREFIX) && folder.ends_with('/'), "{folder}");
+        debug_assert!(folder.ends_with('/'), "{folder}");
+        debug_assert!(
+            folder.starts_with(SCRATCH_PREFIX)
+                || self.0.description.location.contains(SCRATCH_PREFIX),
+            "only the folder of a test is removed"
+        );
         let entries = self.operator().list(folder).await;
         for entry in entries.map_err(|error| self.fail("list", folder, error))? {
             if !entry.metadata().is_dir() {

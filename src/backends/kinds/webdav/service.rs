@@ -373,12 +373,17 @@ impl Dav {
         }
     }
 
-    /// Lists one directory of the backend in key order. Subdirectories end with a slash.
-    async fn list_folder(&self, ctx: &OperationContext, path: &str) -> Result<Vec<oio::Entry>> {
+    /// Lists one directory of the backend in key order, if it exists. Subdirectories end with a
+    /// slash.
+    async fn list_folder(
+        &self,
+        ctx: &OperationContext,
+        path: &str,
+    ) -> Result<Option<Vec<oio::Entry>>> {
         let server_path = self.server_path(path);
         let resources =
             match self.propfind(ctx, &server_path, Depth::WithChildren, LIST_QUERY).await {
-                Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+                Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
                 other => other?,
             };
         let resources = children_of(&server_path, resources)
@@ -395,7 +400,7 @@ impl Dav {
                 .push(oio::Entry::new(&format!("{folder}{name}{slash}"), metadata_of(&resource)?));
         }
         entries.sort_unstable_by(|a, b| a.path().cmp(b.path()));
-        Ok(entries)
+        Ok(Some(entries))
     }
 
     /// Deletes temporary uploads that are older than [`STALE_AGE`].
@@ -437,8 +442,11 @@ impl Dav {
             let ctx = context.clone();
             async move {
                 let is_folder = entry.mode().is_dir();
-                let children =
-                    if is_folder { Some(dav.list_folder(&ctx, entry.path()).await?) } else { None };
+                let children = if is_folder {
+                    Some(dav.list_folder(&ctx, entry.path()).await?.unwrap_or_default())
+                } else {
+                    None
+                };
                 Ok::<_, Error>((entry, children))
             }
         };
@@ -572,11 +580,16 @@ impl Service for Dav {
         let after = args.start_after().map(Arc::from);
         let recursive = args.recursive();
         let listing = async move {
-            let entries = dav.list_folder(&ctx, &path).await?;
+            let Some(entries) = dav.list_folder(&ctx, &path).await? else {
+                return Ok(stream::empty().boxed());
+            };
             Ok::<_, Error>(if recursive {
                 dav.walk(ctx, entries, after)
             } else {
-                stream::iter(entries.into_iter().map(Ok)).boxed()
+                // The top folder lists itself, so that an empty one differs from a missing one.
+                let top =
+                    (path == "/").then(|| oio::Entry::new("/", MetadataBuilder::dir().build()));
+                stream::iter(top.into_iter().chain(entries).map(Ok)).boxed()
             })
         };
         Ok(Listing { entries: Mutex::new(stream::once(listing).try_flatten().boxed()) })

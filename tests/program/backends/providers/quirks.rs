@@ -324,7 +324,9 @@ fn prefix_may_have_spaces_and_symbols() {
     for (typed, stored) in
         [("Lab Data/cairn", "Lab Data/cairn"), ("a+b/%C3%A4 (1)&%25", "a+b/ä (1)&%")]
     {
-        world.cairn(&["backend", "test", "--make", &server.url(typed, "")]).ok();
+        let url = server.url(typed, "");
+        world.cairn(&["backend", "test", "--make", &url]).ok();
+        drop(created(&url));
         assert_eq!(server.objects(&format!("{stored}/cairn-backend.json")).len(), 1, "{stored}");
     }
 }
