@@ -478,6 +478,11 @@ impl Machine {
                 (Some(Stage::Done), Some(record)) => {
                     job.record.contents += 1;
                     job.record.bytes = job.record.bytes.saturating_add(record.size);
+                    // The scan that admitted the content has counted it as left to move.
+                    for report in [&mut job.scan_report, &mut job.last_report] {
+                        report.contents = report.contents.saturating_sub(1);
+                        report.bytes = report.bytes.saturating_sub(record.size);
+                    }
                 }
                 // The content was deleted or cannot move now. A later scan admits it again if it
                 // can.
