@@ -382,10 +382,11 @@ fn describe_capacity(volume: &Volume, ByteSize(alarm_bytes): ByteSize) -> Capaci
     }
 }
 
-/// Counts the distinct failure domains of the backends, and of the local store unless it is a
-/// cache.
+/// Counts the distinct failure domains of the backends that are not draining, and of the local store
+/// unless it is a cache.
 fn count_failure_domains(volume: &Volume, statuses: &[BackendStatus]) -> u64 {
-    let mut domains: Vec<_> = statuses.iter().map(|status| Some(status.domain.clone())).collect();
+    let staying = statuses.iter().filter(|status| !status.draining);
+    let mut domains: Vec<_> = staying.map(|status| Some(status.domain.clone())).collect();
     if !volume.registry.is_local_cache() {
         domains.push(volume.registry.domain_of(&BackendId::local()));
     }

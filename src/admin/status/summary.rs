@@ -606,6 +606,13 @@ impl<'a> Diagnosis<'a> {
         if let Ok(Some(finding)) = self.too_little_space() {
             return Some(finding);
         }
+        if let Some(draining) = self.backends.iter().find(|backend| backend.draining)
+            && let Some(cause) = self.too_few_domains(&self.policy, self.policy.target.into())
+        {
+            return Some(
+                cause.with_effect(&format!("The drain of \"{}\" is blocked.", draining.id)),
+            );
+        }
 
         let files = counted(self.stats.failed, "file", "files");
         Some(Finding::new(

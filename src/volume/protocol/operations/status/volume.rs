@@ -45,7 +45,7 @@ pub struct VolumeStatus {
     pub policy: String,
     /// Policy names that are in use but not defined.
     pub undefined_policies: Vec<String>,
-    /// Number of distinct failure domains.
+    /// Number of distinct failure domains, without the backends that are draining.
     pub places: u64,
     /// Number of failure domains that the policy's target requires.
     pub wanted_places: u64,
