@@ -29,7 +29,8 @@ fn no_way_back_returns_a_partial_upload() {
          Content-Length: 1000000\r\n\r\n"
     );
     stream.write_all(head.as_bytes()).and_then(|()| stream.write_all(&[7; 1000])).unwrap();
-    wait_until("the upload has started", || names(&site.mount.path("d")).len() == 2);
+    // The kernel may keep its listing of the folder until the upload ends.
+    wait_until("the upload has started", || volume.status()["files"] == 2);
 
     // This stands for an import that has created a part of its tree.
     let import = site.mount.path("d/.cairn-import-67e55044-10b1-426f-9247-bb680e5fe0c8/below");
