@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use axum::Router;
-use axum::extract::DefaultBodyLimit;
-use axum::middleware::{from_fn, from_fn_with_state, map_request};
+use axum::extract::{DefaultBodyLimit, Request, State};
+use axum::middleware::{Next, from_fn, from_fn_with_state, map_request};
 
 use super::provider::Provider;
 
@@ -13,7 +13,12 @@ const MAX_BODY_BYTES: usize = 1 << 20;
 
 /// Returns the complete HTTP router for a volume.
 pub fn router(provider: Arc<Provider>) -> Router {
-    let guard = from_fn_with_state(Arc::clone(&provider), super::auth::middleware::guard);
+    let guard = from_fn_with_state(
+        Arc::clone(&provider),
+        |state: State<Arc<Provider>>, request: Request, next: Next| {
+            super::auth::middleware::guard(state, request, next, super::dashboard::error_page)
+        },
+    );
     let routes = super::routes::router()
         .merge(super::dashboard::router())
         .fallback(super::dashboard::not_found)

@@ -135,10 +135,9 @@ pub(super) fn try_schedule(
         let is_encrypted =
             BackupTargets::of(settings).at(&location).is_some_and(|known| known.encrypted);
         if is_encrypted && !spec.has_keys() && !spec.accepts_plaintext() {
-            return Err(about_target(
-                usage(format!("{location} is encrypted"))
-                    .with_hint("pass --passphrase-file FILE or --identity FILE"),
-            ));
+            return Err(about_target(usage(format!("{location} is encrypted")).with_hint(
+                "pass --passphrase-file FILE or --identity FILE to `cairn schedule add`",
+            )));
         }
         return Ok(None);
     }

@@ -18,10 +18,11 @@ use cairnfs_base::types::input::zoneless::ZonelessTime;
 use cairnfs_base::types::{Name, Suggestion, Timestamp, printable};
 use cairnfs_metadata::Availability;
 use cairnfs_volume::Volume;
+use cairnfs_volume::protocol::operations::restore_points::NOW;
 
 use super::last_state::last_state_with;
 use super::open::{Contact, Timeline};
-use super::state::{NOW, Source, State, joined, path_of};
+use super::state::{Source, State, joined, path_of};
 use super::trail::{Found, PathState, add_trash, history, trash_state};
 use crate::policy::ignore::is_ignored_path;
 use crate::trash::tree::{TRASH, TrashTree};

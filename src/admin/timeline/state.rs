@@ -10,14 +10,11 @@ use cairnfs_metadata::{
     MetadataError, RESTORE_POINTS_FOLDER, RestorePoint, SNAPSHOTS_FOLDER, TreeView,
 };
 use cairnfs_volume::Volume;
-use cairnfs_volume::protocol::operations::restore_points::{Moment, StateSource};
+use cairnfs_volume::protocol::operations::restore_points::{
+    Moment, NOW, SNAPSHOT_NOW, StateSource, snapshot_moment,
+};
 
 use crate::trash::tree::TrashTree;
-
-/// The name of the current tree.
-pub(super) const NOW: &str = "now";
-/// The name that selects a snapshot which is called [`NOW`]. No snapshot's own name has a slash.
-const SNAPSHOT_NOW: &str = ".snapshots/now";
 
 /// A backup in one of the volume's targets.
 pub(crate) struct Backup {
@@ -111,7 +108,7 @@ impl State {
 
         for (name, top, note) in volume.namespace.snapshots()? {
             let name = String::from_utf8_lossy(name.as_bytes()).into_owned();
-            let name = if name == NOW { SNAPSHOT_NOW.to_owned() } else { name };
+            let name = snapshot_moment(&name).to_owned();
             let sequence = volume.namespace.sequences.of_snapshot(top)?;
             let source =
                 Source::Snapshot { top, path: note.path, has_sequence: sequence.is_some() };
@@ -125,7 +122,7 @@ impl State {
 
     /// Returns whether `text` is the name under which the state was saved.
     pub fn has_own_name(&self, text: &str) -> bool {
-        self.name == if text == NOW { SNAPSHOT_NOW } else { text }
+        self.name == snapshot_moment(text)
     }
 
     pub fn is_current(&self) -> bool {

@@ -73,14 +73,14 @@ impl Keys {
             Encryption::Passphrase => (|keys| keys.passphrase.is_some(), "--passphrase-file"),
             Encryption::Recipients { .. } => (|keys| !keys.identities.is_empty(), "--identity"),
         };
+        let hint = format!("pass its key with {option} FILE, or unlock it in the dashboard");
         match &self.own {
             Ok(own) if fits(own) => Ok(own.clone()),
             _ if fits(&self.given) => Ok(self.given.clone()),
-            Ok(_) => Err(damaged(format!("backup target {location} is locked"))
-                .with_hint(format!("pass its key with {option} FILE"))),
+            Ok(_) => Err(damaged(format!("backup target {location} is locked")).with_hint(hint)),
             Err(cause) => {
                 Err(damaged(format!("backup target {location} is locked: {}", cause.problem()))
-                    .with_hint(format!("pass its key with {option} FILE")))
+                    .with_hint(hint))
             }
         }
     }

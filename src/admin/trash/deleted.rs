@@ -34,11 +34,16 @@ pub(super) struct DeletedFile {
 }
 
 impl DeletedFile {
-    pub fn printable_path(&self) -> String {
+    /// Returns the path, which starts with `...` if its first names are unknown.
+    pub fn path(&self) -> Vec<u8> {
         let start: &[u8] = if self.is_rooted { b"" } else { b"..." };
         let parts: Vec<&[u8]> =
             std::iter::once(start).chain(self.names.iter().map(Name::as_bytes)).collect();
-        printable_path(&parts.join(&b'/'))
+        parts.join(&b'/')
+    }
+
+    pub fn printable_path(&self) -> String {
+        printable_path(&self.path())
     }
 }
 

@@ -5,6 +5,7 @@
 //! without references.
 
 use cairnfs_base::types::error::{Result, usage};
+use cairnfs_base::types::path_in_url;
 use cairnfs_base::types::{Cid, input};
 use cairnfs_metadata::{ContentRecord, DIRECTORY_PROFILE};
 use cairnfs_volume::Volume;
@@ -69,6 +70,7 @@ fn is_in_trash(record: &ContentRecord) -> bool {
 fn trash_entry(cid: &Cid, record: &ContentRecord, deleted: &DeletedFiles) -> TrashEntry {
     TrashEntry {
         path: deleted.files.get(cid).map(DeletedFile::printable_path),
+        href: deleted.files.get(cid).map(|file| path_in_url(&file.path())),
         cid: cid.to_string(),
         size: record.size,
         copies: record.good_copies().map(|copy| copy.backend.to_string()).collect(),

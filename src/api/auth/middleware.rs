@@ -219,14 +219,15 @@ async fn run_mutation(
     let provider = Arc::clone(provider);
     // Run in a task so that the request is audited even if the client disconnects.
     let task = tokio::spawn(async move {
-        let response = match route_check {
-            Ok(()) => next.run(request).await,
-            Err(problem) => problem.into_response(),
+        let result = match route_check {
+            Ok(()) => Ok(next.run(request).await),
+            Err(problem) => Err(problem),
         };
-        provider.audit(caller_name, operation, response.status().to_string()).await;
-        response
+        let status = result.as_ref().map_or_else(|problem| problem.code.status(), Response::status);
+        provider.audit(caller_name, operation, status.to_string()).await;
+        result
     });
-    task.await.map_err(|error| Problem::new(ProblemCode::Failed, error.to_string()))
+    task.await.map_err(|error| Problem::new(ProblemCode::Failed, error.to_string()))?
 }
 
 impl Caller {
@@ -274,10 +275,12 @@ fn is_upload(request: &Request) -> bool {
 }
 
 /// Applies the concurrency limit, timeout, authorization and security headers to every request.
+/// `error_page` renders a refusal for a browser.
 pub(crate) async fn guard(
     State(provider): State<Arc<Provider>>,
     request: Request,
     next: Next,
+    error_page: fn(Problem) -> Response,
 ) -> Response {
     let request = drain_on_drop(request);
     let is_page = wants_page(request.uri().path(), request.headers());
@@ -301,6 +304,7 @@ pub(crate) async fn guard(
         Err(problem) if is_page && problem.code == ProblemCode::Unauthenticated => {
             (StatusCode::SEE_OTHER, [(LOCATION, "/sign-in")]).into_response()
         }
+        Err(problem) if is_page && problem.code == ProblemCode::Forbidden => error_page(problem),
         Err(problem) if is_pinning_api => problem.for_pins().into_response(),
         Err(problem) => problem.into_response(),
     };

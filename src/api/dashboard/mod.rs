@@ -30,4 +30,4 @@ pub(super) mod router;
 mod settings_form;
 mod view;
 
-pub(super) use self::router::{not_found, router};
+pub(super) use self::router::{error_page, not_found, router};

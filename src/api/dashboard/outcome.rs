@@ -107,7 +107,8 @@ pub(super) fn sentences(outcome: &Outcome) -> Markup {
         }
         // Each group is a sentence, and the items of the list that it introduces.
         @for group in outcome.lines.chunk_by(|_, line| line.starts_with(' ')) {
-            p { (inline_code(&group[0])) }
+            // In a line without a command, a backtick is a part of a name.
+            p { @if group[0].contains("`cairn ") { (inline_code(&group[0])) } @else { (group[0]) } }
             @if group.len() > 1 { ul.whole { @for item in &group[1..] { li { (item.trim_start()) } } } }
         }
         @for warning in &outcome.warnings { p { strong { "Warning: " } (sentence(warning)) } }

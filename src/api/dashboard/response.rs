@@ -48,6 +48,9 @@ impl IntoResponse for ErrorPage {
             ProblemCode::Usage | ProblemCode::MediaType => "go back and check your input",
             ProblemCode::NotFound => "it may have been renamed or deleted",
             ProblemCode::Degraded => "the Backends page shows which backend is unavailable",
+            ProblemCode::Damaged => {
+                "if this is from a backup, verify it under Backups; otherwise run `cairn fsck`"
+            }
             _ => problem.hint.as_str(),
         };
 

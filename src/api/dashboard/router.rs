@@ -19,11 +19,16 @@ use crate::api::auth::middleware::wants_page;
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::provider::Provider;
 
+/// Responds with `problem` as a page.
+pub(crate) fn error_page(problem: Problem) -> Response {
+    ErrorPage(problem).into_response()
+}
+
 /// Responds with 404 for an unknown path, as HTML or JSON depending on the client.
 pub(crate) async fn not_found(uri: Uri, headers: HeaderMap) -> Response {
     let problem = Problem::new(ProblemCode::NotFound, "page or endpoint not found");
     if wants_page(uri.path(), &headers) {
-        return ErrorPage(problem.hint("use the navigation links above")).into_response();
+        return error_page(problem.hint("use the navigation links above"));
     }
     problem.into_response()
 }

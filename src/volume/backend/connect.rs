@@ -170,7 +170,8 @@ pub(crate) fn open_backend_within(
 
     // `open` runs on a thread of its own, which is abandoned if it hangs.
     let Some(opened) = unless_stalled_blocking(deadline, open)? else {
-        let text = format!("no response within {deadline:?}; check whether its disk is hung");
+        let text =
+            format!("no response within {deadline:?}; check whether its server or disk is hung");
         return Ok(Err(BackendError::new(ErrorKind::Timeout, text)));
     };
     opened

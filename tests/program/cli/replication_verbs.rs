@@ -116,7 +116,7 @@ fn backend_verbs_confirm_in_sentences() {
     fs::write(world.path("mnt/twin"), b"other").unwrap();
     says(&world, "pin replicate mnt --wait", &["4 files (3 distinct)"]);
     says(&world, "simulate-loss b local volume", &["4 files (1.5 MiB) would be lost", "/other"]);
-    says(&world, "heal mnt/dir", &["checked 2 files in /dir"]);
+    says(&world, "heal mnt/dir", &["checked 2 files in dir"]);
     says(&world, "trim mnt", &["Nothing to trim"]);
 
     says(

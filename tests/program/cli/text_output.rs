@@ -21,7 +21,7 @@ fn commands_confirm_in_sentences() {
         ("quota remove mnt", "Removed the quota of /."),
         ("snapshot create one mnt", "Created snapshot \"one\" of the whole volume (1 file, 29 B)."),
         ("snapshot ls mnt", "NAME  CREATED"),
-        ("snapshot restore one file --to mnt/old", "Restored mnt/old from snapshot \"one\""),
+        ("snapshot restore one file --to mnt/old", "to /old."),
         ("snapshot rm one mnt", "Removed snapshot \"one\"."),
         ("export mnt/file -o file.car", "Exported mnt/file to file.car"),
         ("car verify file.car", "The archive is intact"),

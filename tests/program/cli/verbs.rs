@@ -322,6 +322,6 @@ fn same_device_backend_is_reported_as_not_counting() {
     let world = World::new();
     let volume = world.volume(&[], "");
     let added = volume.cairn(&["backend", "add", world.path("b").to_str().unwrap()]).ok();
-    assert!(added.stderr.contains("same device as `local`"), "{added:?}");
+    assert!(added.stderr.contains("same failure domain as `local`"), "{added:?}");
     assert!(volume.cairn(&["status"]).ok().stdout.contains("add a backend on another disk"));
 }

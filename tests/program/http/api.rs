@@ -160,7 +160,8 @@ fn api_matches_cli_output() {
     assert_eq!(below["pins"][0]["paths"], json!(["/d/file"]));
 
     let document = site.get("/api/openapi.json").json();
-    assert_eq!(document["components"]["schemas"]["Pin"]["properties"]["paths"]["type"], "array");
+    let schema = &document["components"]["schemas"]["PinDetails"];
+    assert_eq!(schema["properties"]["paths"]["type"], "array");
 
     let tree = site.documented("/api/tree?path=/d");
     let entry = &tree["entries"][0];

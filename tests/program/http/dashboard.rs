@@ -233,11 +233,11 @@ fn forms_match_cli_and_report_outcome() {
     assert!(!has(other));
 
     let page = admin.after("/pins", &format!("back=/pins&cid={cid}&to={other}"));
-    assert!(page.contains(&format!("1 pin has a copy on {other}.")) && has(other), "{page}");
+    assert!(page.contains(&format!("Copied 1 file to {other}.")) && has(other), "{page}");
     assert!(!admin.page("/files").contains("3 of 2"));
     assert_has(&admin.page("/add-backend?kind=file"), "<select id=\"encrypt\"");
-    assert!(admin.after("/pins", &format!("cid={cid}&do=verify")).contains("Verified"));
-    assert!(admin.post("/pins", "do=verify").body.contains("No pins selected"));
+    assert!(admin.after("/pins", &format!("cid={cid}&do=verify")).contains("Checked"));
+    assert_has(&admin.after("/pins", "do=verify"), "selected");
 
     // A snapshot does not rename a pin, and keeps its copies.
     admin.after("/snapshots", "do=create&name=held");
@@ -254,9 +254,9 @@ fn forms_match_cli_and_report_outcome() {
         assert_has(&preview, text);
     }
     assert_eq!(pin()["target"], 2);
-    assert_has(&admin.after("/pins", &format!("cid={cid}&do=confirm_unpin")), "Unpinned /file.");
+    assert_has(&admin.after("/pins", &format!("cid={cid}&do=confirm_unpin")), "Unpinned 1 file");
     assert_eq!(pin()["target"], 1);
-    admin.after("/file", "do=policy&path=file&text=");
+    admin.after("/file?path=file", "do=policy&confirmed=yes&text=");
 
     // Preview policy settings before applying them.
     let settings = "min=1&target=3&max=3&level=QUORUM&wait_on=close&on_degraded=queue&\
@@ -269,8 +269,8 @@ fn forms_match_cli_and_report_outcome() {
     let unordered = settings.replace("max=3", "max=2");
     assert_marked(&admin.post("/policies", &format!("do=apply&{unordered}")), "max", "2");
     assert_has(
-        &admin.after("/policies", &format!("do=apply&{settings}")),
-        "Saved the volume policy.",
+        &admin.after("/policies", &format!("do=apply&confirmed=yes&{settings}")),
+        "Set the volume's policy",
     );
     assert!(volume.status()["policy"].as_str().unwrap().contains("target=3"));
 
@@ -314,9 +314,13 @@ fn forms_match_cli_and_report_outcome() {
 
     admin.after("/policies", &kept("20m").replace("automatic=false", "automatic=true"));
     assert_marked(&admin.post("/policies", "do=define&name=archive&text=min%3D9"), "text", "min=9");
-    assert_marked(&admin.post("/file", "do=policy&path=file&text=min%3Dx"), "text", "min=x");
+    assert_marked(
+        &admin.post("/file?path=file", "do=policy&confirmed=yes&text=min%3Dx"),
+        "text",
+        "min=x",
+    );
     admin.after("/policies", "do=define&name=archive&text=min%3D1");
-    admin.after("/file", "do=policy&path=file&text=archive");
+    admin.after("/file?path=file", "do=policy&confirmed=yes&text=archive");
     assert!(admin.page("/file?path=file").contains("archive"));
     assert!(admin.after("/policies", "do=remove&name=archive").contains("is used by"));
 
@@ -332,7 +336,7 @@ fn forms_match_cli_and_report_outcome() {
     assert_marked(&admin.post("/backends/d", "do=set&domain=d&alarm=lots"), "alarm", "lots");
     assert_has(
         &admin.after("/backends/d", "do=set&tier=cellar&domain=d"),
-        "Saved the settings of d.",
+        "Changed tier of the backend d",
     );
     assert!(admin.page("/backends/d").contains("value=\"cellar\""));
     assert!(admin.after("/backends", "do=loss&id=b&id=d").contains("Permanently lost"));
@@ -344,7 +348,7 @@ fn forms_match_cli_and_report_outcome() {
     assert_has(&admin.after("/backends/d", "do=remove&force=1"), "Removed the backend d.");
 
     let same_disk = format!("do=add&kind=file&id=e&place={}", world.path("e").display());
-    assert_has(&admin.after("/add-backend", &same_disk), "e is on the same disk");
+    assert_has(&admin.after("/add-backend", &same_disk), "on the same device");
 
     // Each further backend gets every file, so `max` must allow for them.
     volume.cairn(&["policy", "set", "max=9"]).ok();
@@ -417,7 +421,7 @@ fn files_are_sorted_edited_and_restored() {
     assert_eq!(fs::read_to_string(at("new/b.txt")).unwrap(), "text");
     assert_has(&admin.page("/events?subject=a.txt"), "rename to /new/b.txt");
     // An upload replaces a file only on request.
-    assert_has(&admin.after("/snapshots", "do=create&name=before&folder=/new"), "with 1 file.");
+    assert_has(&admin.after("/snapshots", "do=create&name=before&folder=/new"), "(1 file,");
     assert_marked(&admin.post("/snapshots", "do=create&name=before"), "name", "before");
     assert_marked(&admin.post("/snapshots", "do=create&folder=/none"), "folder", "/none");
 
@@ -428,11 +432,10 @@ fn files_are_sorted_edited_and_restored() {
     // The snapshot has the old version.
     assert_eq!(admin.listing("/files?path=.snapshots/before"), [".snapshots/before/b.txt"]);
 
-    let restore =
-        |form: &str| admin.post("/snapshots", &format!("do=restore&snapshot=before&{form}"));
-    assert_marked(&restore("to=/new"), "to", "/new");
-    assert_marked(&restore("source=none&to=/old"), "source", "none");
-    assert_eq!(restore("source=b.txt&to=/old").status, 303);
+    let restore = |form: &str| admin.post("/restore", &format!("do=copy&at=before&{form}"));
+    assert_marked(&restore("path=new&to=/new"), "to", "/new");
+    assert_eq!(restore("path=new/none&to=/old").status, 404);
+    assert_eq!(restore("path=new/b.txt&to=/old").status, 303);
     assert_eq!(fs::read_to_string(at("old")).unwrap(), "text");
     assert_has(&admin.after("/snapshots", "do=delete&snapshot=before"), "No snapshots yet");
 
@@ -509,24 +512,24 @@ fn backups_are_scheduled_browsed_and_restored() {
     let top = admin.page(&format!("/backups/target?schedule=usb&backup={id}"));
     let form = follow(&follow(&top, ">a%41 &amp; b/<"), "aria-label=\"Restore &lt;i&gt;");
     let path = quoted_after(&form, "name=\"path\" value=\"").unwrap().replace('%', "%25");
-    let restore = format!("do=restore&schedule=usb&backup={id}&path={path}&to=back");
-    assert_has(&admin.after("/backups/target", &restore), "Restored 1 file");
+    let restore = format!("do=copy&at={id}&path={path}&to=back");
+    assert_has(&admin.after("/restore", &restore), "1 file");
     assert_eq!(read("back"), "first");
-    assert_marked(&admin.post("/backups/target", &restore), "to", "back");
+    assert_marked(&admin.post("/restore", &restore), "to", "back");
     assert_has(
         &admin.after("/backups/target", "do=verify&folder=usb"),
         "No damage found in 1 of 1",
     );
 
     fs::write(site.mount.path("a%41 & b/<i>"), "second").unwrap();
-    let file = admin.page("/file?path=a%2541%20%26%20b/%3Ci%3E");
+    let file = admin.page("/versions?path=a%2541%20%26%20b/%3Ci%3E");
     assert_has(&follow(&file, "aria-label=\"Restore daily-1"), "as of daily-1");
     assert_has(
-        &admin.after("/versions", &format!("do=restore&path={path}&at=daily-1&to=")),
-        "Restored 1 file",
+        &admin.after("/restore", &format!("do=restore&path={path}&at=daily-1&to=")),
+        ": 1 file",
     );
     assert_eq!(read("a%41 & b/<i>"), "first");
-    assert_has(&admin.after("/snapshots", "do=hold&snapshot=daily-1"), "daily-1 is held");
+    assert_has(&admin.after("/snapshots", "do=hold&snapshot=daily-1"), "daily-1&quot; is held");
 }
 
 #[test]
@@ -552,7 +555,7 @@ fn removable_disk_is_ejected() {
     let site = HttpMount::new(&volume);
     let admin = Browser { site: &site, cookie: site.sign_in(&token(&volume, "ann", "admin")) };
     assert_has(&admin.page("/backends/b"), "value=\"eject\"");
-    assert_has(&admin.after("/backends/b", "do=eject"), "Ejected b.");
+    assert_has(&admin.after("/backends/b", "do=eject"), "Ejected the backend b.");
     wait_until("the disk is offline", || admin.page("/backends").contains(">offline<"));
     assert_has(&admin.after("/backends/b", "do=undo_eject"), "b is in use again.");
 }

@@ -117,19 +117,22 @@ fn deleted_paths_are_listed_browsed_and_restored() {
     let restore = format!("do=restore&path=d/tree/sub/two&at={second}");
     assert!(offered(&operator.page("/deleted")).is_empty());
     assert_eq!(operator.get(&download).status, 403);
-    assert_eq!(operator.post("/versions", &restore).status, 403);
+    assert_eq!(operator.post("/restore", &restore).status, 403);
     let user = bound(&site, &volume);
     assert!(!user.page("/files?path=d").contains("d/tree"));
     for path in ["/deleted", "/past?path=d", "/restore?path=d/tree", "/trash", &download] {
         assert_eq!(user.get(path).status, 403, "{path}");
     }
+    let head = [("cookie", user.cookie.as_str()), ("accept", "text/html")];
+    assert_has(&site.ask(Method::GET, "/trash", &head, "").body, "<h1");
+    assert!(!user.page("/backends").contains("/add-backend"));
 
     // Restoring one file recreates its folders, whose other entries are then listed.
-    admin.after("/versions", &restore);
+    admin.after("/restore", &restore);
     assert_eq!(fs::read(at("d/tree/sub/two")).unwrap(), b"d/tree/sub/two");
     assert_eq!(offered(&admin.page("/files?path=d/tree")), ["/d/tree/one"]);
     assert_has(&admin.page("/restore?path=d/%FF"), "name=\"path\" value=\"d/%FF\"");
-    admin.after("/versions", &format!("do=restore&path=d/%25FF&at={first}"));
+    admin.after("/restore", &format!("do=restore&path=d/%25FF&at={first}"));
     assert_eq!(fs::read(odd).unwrap(), b"odd");
 }
 
@@ -172,20 +175,20 @@ fn preview_matches_the_restore() {
     }
 
     // An emptied destination does not mean "in place".
-    admin.post("/versions", &format!("do=copy&path=d&at={point}&to="));
+    admin.post("/restore", &format!("do=copy&path=d&at={point}&to="));
     assert_eq!(fs::read(at("d/edited")).unwrap(), b"ruined");
 
     let restore = format!("do=restore&path=d&at={point}");
-    assert_has(&admin.after("/versions", &restore), "Restored 2 files");
+    assert_has(&admin.after("/restore", &restore), ": 2 files");
     assert_eq!(fs::read(at("d/edited")).unwrap(), b"old");
-    assert_has(&admin.after("/versions", &format!("{restore}&delete=1")), "Deleted 1 newer entry");
+    assert_has(&admin.after("/restore", &format!("{restore}&delete=1")), "Deleted 1 newer name");
     assert!(!at("d/added").exists());
 
     for ending in ["-restored.txt", "-restored-2.txt"] {
         let form = admin.page(&format!("/restore?path={long}&at={point}"));
         let to = quoted_after(&form, "name=\"to\" value=\"/").unwrap();
         assert!(to.starts_with("d/é") && to.ends_with(ending), "{to}");
-        admin.after("/versions", &format!("do=copy&path={long}&at={point}&to={to}"));
+        admin.after("/restore", &format!("do=copy&path={long}&at={point}&to={to}"));
         assert_eq!(fs::read(at(&to)).unwrap(), b"old");
     }
 }
@@ -202,13 +205,62 @@ fn trash_is_offered_without_restore_points() {
     fs::remove_file(site.mount.path("note")).unwrap();
     wait_until("the file is in the trash", || offered(&admin.page("/deleted")) == ["/note"]);
 
-    let form = admin.page(&link(&admin.page("/trash"), "aria-label=\"Restore /note"));
-    let cid = quoted_after(&form, "name=\"cid\" value=\"").unwrap();
-    admin.after("/trash", "do=restore&was=/note");
+    let url = link(&admin.page("/trash"), "aria-label=\"Restore /note");
+    let version = quoted_after(&admin.page(&url), "name=\"at\" value=\"").unwrap();
+    admin.after("/restore", &format!("do=restore&path=note&at={version}"));
+    let cid = url.split(['=', '&']).nth(1).unwrap();
     admin.after("/trash", &format!("do=copy&cid={cid}&to=/copy"));
     for name in ["note", "copy"] {
         assert_eq!(fs::read(site.mount.path(name)).unwrap(), b"text");
     }
+}
+
+#[test]
+fn trash_knows_a_path_that_is_not_printable() {
+    let world = World::mountable();
+    let volume = world.volume(&["b"], "min=2,target=2");
+    volume.cairn(&["config", "set", "restore_points.interval_s=0"]).ok();
+    let site = HttpMount::new(&volume);
+    let admin = client(&site, &volume, "admin");
+    let odd = site.mount.at.join(OsStr::from_bytes(b"a\\b\xff"));
+    fs::write(&odd, "text").unwrap();
+    volume.cairn(&["sync"]).ok();
+    fs::remove_file(&odd).unwrap();
+    wait_until("the file is in the trash", || admin.page("/trash").contains("Restore /a"));
+
+    let form = admin.page(&link(&admin.page("/trash"), "aria-label=\"Restore /a"));
+    let [path, at] = ["path", "at"]
+        .map(|name| quoted_after(&form, &format!("name=\"{name}\" value=\"")).unwrap());
+    admin.after("/restore", &format!("do=restore&path={}&at={at}", path.replace('%', "%25")));
+    assert_eq!(fs::read(odd).unwrap(), b"text");
+}
+
+#[test]
+fn snapshot_called_now_is_not_the_current_tree() {
+    let world = World::mountable();
+    let volume = world.volume(&["b"], "min=1,target=2");
+    let site = HttpMount::new(&volume);
+    let admin = client(&site, &volume, "admin");
+    fs::write(site.mount.path("gone"), "text").unwrap();
+    admin.after("/snapshots", "do=create&name=now");
+    fs::remove_file(site.mount.path("gone")).unwrap();
+
+    let preview = admin.page(&link(&admin.page("/snapshots"), "aria-label=\"Restore now"));
+    assert_has(&preview, "<li>/gone</li>");
+}
+
+#[test]
+fn blocked_drain_asks_for_another_backend() {
+    let world = World::mountable();
+    let volume = world.volume(&["b"], "min=2,target=2");
+    let site = HttpMount::new(&volume);
+    let admin = client(&site, &volume, "admin");
+    fs::write(site.mount.path("file"), "text").unwrap();
+
+    assert_has(&admin.after("/backends", "do=confirm_drain&id=b"), "The drain is blocked");
+    wait_until("the status names the remedy", || {
+        volume.status()["next_step"].as_str().is_some_and(|step| step.contains("backend add"))
+    });
 }
 
 #[test]

@@ -120,7 +120,9 @@ async function uploadFile(item, line, sent) {
     else await demand('PUT', `/api/files/${path}${replace ? '?replace=true' : ''}`, {}, file, sent);
     return replace ? 'replaced' : 'uploaded';
   } catch (error) {
-    if (replace || error.status !== 409 || await kindAt(path) !== 'file') throw error;
+    const obstacle = error.status === 409 && await kindAt(path);
+    if (obstacle === 'folder') throw new Error('a folder has this name');
+    if (replace || obstacle !== 'file') throw error;
   }
 
   const label = names.join('/');
@@ -154,14 +156,16 @@ async function createFolder({ names }) {
 const queue = [];
 let workers = 0;
 let readers = 0;
-const counts = { total: 0, done: 0, failed: 0 };
+const counts = { total: 0, done: 0 };
 
 function showSummary() {
-  const { total, done, failed } = counts;
+  const { total, done } = counts;
+  // A failure of an earlier batch counts for as long as it is listed.
+  const failed = list.querySelectorAll('li.bad').length;
   const state = workers > 0 ? `Uploading: ${done} of ${total} done` : `Finished: ${done} of ${total} done`;
   summary.textContent = failed > 0 ? `${state}, ${failed} not uploaded.` : `${state}.`;
   summary.className = failed > 0 ? 'bad' : '';
-  summary.hidden = total < 2;
+  summary.hidden = list.children.length < 2;
   replaceAll.hidden = list.querySelectorAll('button.danger').length < 2;
 }
 
@@ -185,7 +189,7 @@ async function runItem(item) {
     line.textContent = `${label}: ${error.message}`;
   }
   line.className = result ? 'good' : 'bad';
-  counts[result ? 'done' : 'failed'] += 1;
+  if (result) counts.done += 1;
   for (const old of [...list.querySelectorAll('.good')].slice(0, -LISTED_SUCCESSES)) old.remove();
 }
 
@@ -202,7 +206,7 @@ async function work() {
 
 function enqueue(items) {
   if (workers === 0) {
-    Object.assign(counts, { total: 0, done: 0, failed: 0 });
+    Object.assign(counts, { total: 0, done: 0 });
     folders.clear();
   }
   for (const item of items) queue.push(item);

@@ -67,7 +67,7 @@ pub(crate) async fn overview(view: View) -> Page {
         div #moves data-live { (progress_section(&view, &status)) }
         div #pins data-live {
             @if status.pins.total > 0 { (copy_states(&status)) }
-                    }
+        }
         section #places data-live aria-labelledby="backends" {
             h2 #backends { "Backends" }
             (backend_table(&status.backends, &status.safety))
@@ -240,15 +240,19 @@ fn percent(part: u64, total: u64) -> String {
     }
 }
 
+/// Returns the unreachable backends whose copies still count, as they do for a grace period.
+fn unreachable_but_counted(status: &VolumeStatus) -> Vec<String> {
+    let outages = Outages::of(&status.backends);
+    let counted = status.backends.iter().filter(|backend| {
+        backend.is_counted() && backend.copies > 0 && outages.ids().contains(&backend.id)
+    });
+    counted.map(|backend| backend.id.clone()).collect()
+}
+
 /// Renders the share of the pins that have at least their target number of copies.
 fn fully_copied_fact(status: &VolumeStatus) -> Markup {
     let pins = &status.pins;
-    let outages = Outages::of(&status.backends);
-    // The copies on an unreachable backend keep counting for a grace period.
-    let still_counted = status.backends.iter().filter(|backend| {
-        backend.is_counted() && backend.copies > 0 && outages.ids().contains(&backend.id)
-    });
-    let still_counted: Vec<String> = still_counted.map(|backend| backend.id.clone()).collect();
+    let still_counted = unreachable_but_counted(status);
     let value = html! {
         (percent(pins.at_target + pins.over_max, pins.total))
         @if !still_counted.is_empty() {
@@ -263,6 +267,11 @@ fn fully_copied_fact(status: &VolumeStatus) -> Markup {
 fn copy_states(status: &VolumeStatus) -> Markup {
     let pins = &status.pins;
     let below_min_class = if status.awaits_disk() { "warn" } else { "bad" };
+    let (complete_class, complete_label) = if unreachable_but_counted(status).is_empty() {
+        ("good", "with all copies")
+    } else {
+        ("warn", "with all copies, counting unreachable ones")
+    };
     let parts = [
         Share {
             class: below_min_class,
@@ -277,8 +286,8 @@ fn copy_states(status: &VolumeStatus) -> Markup {
             link: "/pins?state=below_target",
         },
         Share {
-            class: "good",
-            label: "with all copies",
+            class: complete_class,
+            label: complete_label,
             count: pins.at_target,
             link: "/pins?state=at_target",
         },

@@ -7,6 +7,7 @@
 
 use axum::response::IntoResponse;
 use cairnfs_base::types::{grouped, path_in_url};
+use cairnfs_volume::protocol::operations::restore_points::snapshot_moment;
 use cairnfs_volume::protocol::operations::snapshot::{
     CreateSnapshot, HoldSnapshot, ListSnapshots, RemoveSnapshot, Snapshot,
 };
@@ -58,7 +59,8 @@ pub(crate) async fn snapshots(
         let snapshot = snapshots.iter().find(|snapshot| snapshot.name == name);
         let folder = snapshot.map_or("", |snapshot| &snapshot.path);
         let original = [components(folder.as_bytes()).as_slice(), inside].concat().join(&b'/');
-        return Ok(View::redirect(&page_url("/restore", &original, Some(&name)), &[]));
+        let url = page_url("/restore", &original, Some(snapshot_moment(&name)));
+        return Ok(View::redirect(&url, &[]));
     }
 
     let page = match query.raw("delete") {
@@ -70,7 +72,8 @@ pub(crate) async fn snapshots(
 
 /// Returns the URL of `page` for the top folder of a snapshot.
 fn url_of(page: &str, snapshot: &Snapshot) -> String {
-    page_url(page, snapshot.path.trim_start_matches('/').as_bytes(), Some(&snapshot.name))
+    let folder = snapshot.path.trim_start_matches('/');
+    page_url(page, folder.as_bytes(), Some(snapshot_moment(&snapshot.name)))
 }
 
 async fn list_page(view: &View, fields: &Fields) -> Page {

@@ -211,6 +211,9 @@ pub struct TrashEntry {
     /// The file's last known path. Null if no restore point or local checkpoint records it.
     #[serde(default)]
     pub path: Option<String>,
+    /// The same path exactly, percent-encoded.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub href: Option<String>,
 }
 
 /// The response to [`RestoreTrash`].

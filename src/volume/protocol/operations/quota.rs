@@ -27,7 +27,7 @@ impl Request for SetQuota {
 
     fn validate(&self) -> Result<()> {
         if self.bytes.is_none() && self.inodes.is_none() {
-            return Err(usage("no limit specified: give a size, a number of inodes or both"));
+            return Err(usage("no limit specified: give --size, --inodes or both"));
         }
         Ok(())
     }

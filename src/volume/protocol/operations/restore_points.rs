@@ -17,6 +17,16 @@ use crate::protocol::request::{Request, request};
 /// The largest [`CompareTrees::limit`] and [`FindNames::limit`].
 pub const MAX_CHANGES: u32 = 200_000;
 
+/// The name of the current tree.
+pub const NOW: &str = "now";
+/// The name that selects a snapshot which is called [`NOW`]. No snapshot's own name has a slash.
+pub const SNAPSHOT_NOW: &str = ".snapshots/now";
+
+/// Returns the moment that selects the snapshot `name`.
+pub fn snapshot_moment(name: &str) -> &str {
+    if name == NOW { SNAPSHOT_NOW } else { name }
+}
+
 /// Lists the earlier versions of a path.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

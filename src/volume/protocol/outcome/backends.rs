@@ -239,6 +239,7 @@ impl MigrationReport {
             None if job.is_idle() => format!("There are no copies to move {route}."),
             None if self.dry_run => format!("Would move {remaining} {route}."),
             None if self.done => format!("Moved {moved} {route}."),
+            None if job.left == 0 => format!("The move {route} continues in the background."),
             None => format!("Moving {remaining} {route} in the background."),
         }
     }
@@ -248,6 +249,10 @@ impl Report for MigrationReport {
     fn outcome(&self) -> Outcome {
         let mut outcome = Outcome::new(self.summary()).with_warnings(self.job.obstacles());
         outcome.notes.extend(self.dry_run.then(|| DRY_RUN.to_owned()));
+        if self.stopped {
+            let note = "uploads that have begun still finish, and add a copy without removing one";
+            outcome.notes.push(note.to_owned());
+        }
 
         if let Some(versions) = self.unreachable_versions {
             let loss = format!(
@@ -290,7 +295,8 @@ impl Report for HealReport {
         let due = format!("{} ({})", files(self.due), ByteSize(self.due_bytes));
         let summary = match (self.due, self.left) {
             (0, _) if self.cannot.is_empty() => {
-                format!("Nothing to heal: checked {}.", files(self.contents))
+                let scope = if self.scope == "volume" { "the volume" } else { &self.scope };
+                format!("Nothing to heal: checked {} in {scope}.", files(self.contents))
             }
             (0, _) => "No missing copy was created.".to_owned(),
             (_, 0) => format!("Healed {due}."),

@@ -18,6 +18,8 @@ fn restore(page: &Dashboard<'_>, link: &str) {
 fn history_restores_and_downloads_each_version() {
     let world = World::mountable();
     let volume = world.volume(&["b"], "min=2,target=2");
+    // A version is listed under the last state that has it, which could be a restore point.
+    volume.cairn(&["config", "set", "restore_points.interval_s=0"]).ok();
     let page = Dashboard::start(&world, &volume);
     fs::create_dir(page.path("docs")).unwrap();
     for (text, snapshot) in [("first", "monday"), ("second", "tuesday")] {

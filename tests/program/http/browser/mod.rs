@@ -68,7 +68,9 @@ impl<'w> Dashboard<'w> {
             fs::remove_file(&path).unwrap();
         }
         self.click(css);
-        wait_until(&format!("{name} is downloaded"), || path.exists());
+        // The browser reserves the name with an empty file, and renames the download over that.
+        let is_complete = || path.metadata().is_ok_and(|file| file.len() > 0);
+        wait_until(&format!("{name} is downloaded"), is_complete);
         path
     }
 

@@ -34,12 +34,14 @@ async fn refuse(view: &View, reason: &str) -> FormResult {
 
 async fn page(view: &View, notice: &Markup) -> Page {
     let status = view.call(GetStatus {}).await?;
+    // A token that is bound to a user can only read this page.
+    let may = |role| view.may(role) && view.caller.user.is_none();
     let body = html! {
         h1 { "Backends" }
         (notice)
         div #warnings data-live { (warnings(view, &status)) }
         div.tools {
-            @if view.may(Role::Admin) {
+            @if may(Role::Admin) {
                 a.button.first href="/add-backend" { "Add a backend" }
                 a.button href="/move" { "Move copies…" }
             }
@@ -52,11 +54,11 @@ async fn page(view: &View, notice: &Markup) -> Page {
         }
         div #moves data-live { (moves::progress_section(view, &status)) }
         form method="post" action="/backends" {
-            div #places data-live { (backend_table(&status.backends, view.may(Role::Operator))) }
-            @if view.may(Role::Operator) {
+            div #places data-live { (backend_table(&status.backends, may(Role::Operator))) }
+            @if may(Role::Operator) {
                 p.actions {
                     (button("loss", "Simulate loss of selected"))
-                    @if view.may(Role::Admin) {
+                    @if may(Role::Admin) {
                         (danger_button("drain", "Drain selected…"))
                     }
                 }

@@ -6,7 +6,7 @@
 
 use std::cmp::Reverse;
 
-use cairnfs_base::types::path_in_url;
+use cairnfs_base::types::{path_in_url, printable_path};
 use cairnfs_volume::protocol::operations::gc::{ListTrash, RestoreTrash, TrashEntry};
 use cairnfs_volume::protocol::operations::past::SuggestDestination;
 use cairnfs_volume::protocol::operations::restore_points::{ListVersions, StateSource};
@@ -32,7 +32,7 @@ pub(crate) async fn trash(view: View, query: Fields) -> Page {
     if query.non_empty("cid").is_some() {
         view.caller.need(Role::Admin)?;
         return match find_version(&view, &query).await? {
-            Some((path, at)) => restore::page(&view, path.as_bytes(), Some(at), None).await,
+            Some((path, at)) => restore::page(&view, &path, Some(at), None).await,
             None => copy_page(&view, &query).await,
         };
     }
@@ -111,6 +111,8 @@ async fn search(view: &View, mut cursor: Option<String>, name: &str) -> Result<M
 
 fn row(view: &View, entry: &TrashEntry) -> Markup {
     let last_path = entry.path.as_deref().unwrap_or(&entry.cid);
+    // The field `was` is itself percent-encoded, because a path need not be UTF-8.
+    let was = path_in_url(entry.href.as_deref().unwrap_or(&entry.cid).as_bytes());
     html! {
         tr id={ "trash-" (entry.cid) } {
             th scope="row" {
@@ -120,7 +122,7 @@ fn row(view: &View, entry: &TrashEntry) -> Markup {
             (cell("Deleted", html! { @if entry.deleted_s > 0 { (unix_moment(entry.deleted_s)) } }))
             (number("", html! {
                 @if view.may(Role::Admin) {
-                    a href={ "/trash?cid=" (entry.cid) "&was=" (path_in_url(last_path.as_bytes())) }
+                    a href={ "/trash?cid=" (entry.cid) "&was=" (was) }
                         aria-label={ "Restore " (last_path) } { "Restore…" }
                 }
             }))
@@ -128,20 +130,15 @@ fn row(view: &View, entry: &TrashEntry) -> Markup {
     }
 }
 
-/// Returns the last known path in the field `was`, unless it is partial or escaped, and so does not
-/// identify a file.
-fn exact_path(fields: &Fields) -> Option<&str> {
-    let path = fields.raw("was")?;
-    (path.starts_with('/') && !path.contains(['\\', char::REPLACEMENT_CHARACTER])).then_some(path)
+/// Returns the last known path in the field `was`, unless it is partial.
+fn exact_path(fields: &Fields) -> Option<Vec<u8>> {
+    Some(fields.path("was")).filter(|path| path.starts_with(b"/"))
 }
 
 /// Returns the last known path of the content `cid`, and the name of its version there.
-async fn find_version<'f>(
-    view: &View,
-    fields: &'f Fields,
-) -> Result<Option<(&'f str, String)>, Problem> {
+async fn find_version(view: &View, fields: &Fields) -> Result<Option<(Vec<u8>, String)>, Problem> {
     let Some(path) = exact_path(fields) else { return Ok(None) };
-    let request = ListVersions { path: path.into(), stays_local: true, ..ListVersions::default() };
+    let request = ListVersions { path: path.clone(), stays_local: true, ..ListVersions::default() };
     let versions = match view.call(request).await {
         Err(problem) if problem.code == ProblemCode::NotFound => return Ok(None),
         listing => listing?.versions,
@@ -156,16 +153,16 @@ async fn find_version<'f>(
 
 /// Renders the form that restores the content `cid` as a new file.
 async fn copy_page(view: &View, fields: &Fields) -> Page {
-    let last_path = fields.raw("was").unwrap_or_default();
-    let path = exact_path(fields).unwrap_or(fields.value("cid"));
-    let destination = view.call(SuggestDestination { path: path.into() }).await?;
+    let last_path = printable_path(&fields.path("was"));
+    let path = exact_path(fields).unwrap_or_else(|| fields.value("cid").into());
+    let destination = view.call(SuggestDestination { path }).await?;
     let suggested = Fields::of([("to", destination.unused)]);
 
     let body = html! {
         h1 { "Restore " (last_path) "?" }
         form.stack method="post" action="/trash" {
             input type="hidden" name="cid" value=(fields.value("cid"));
-            input type="hidden" name="was" value=(last_path);
+            input type="hidden" name="was" value=(fields.value("was"));
             p { "The chosen version becomes a new file, which only the volume's owner can read." }
             (DESTINATION.text(if fields.is_valid() { &suggested } else { fields }))
             p.actions { (primary_button("copy", "Restore")) a.button href="/trash" { "Cancel" } }
