@@ -1,4 +1,4 @@
-//! Measures the figures of `internals/scale.md`. `scripts/soak cluster` runs it.
+//! Measures the cluster figures of `reference/scale.md`. `scripts/soak cluster` runs it.
 
 use std::fs::{self, File};
 use std::io::Write;
