@@ -15,8 +15,8 @@ packages=(
     acl age apache2-bin attr bindfs chromium chromium-driver curl dbus-bin dbus-daemon dbus-tests dpkg-dev
     etcd-client etcd-server exfat-fuse exfatprogs faketime fio fuse3 gcc git iproute2 libc6-dev mergerfs
     openssh-client openssh-server openssl php-cli php-sabre-dav postgresql proftpd-core proftpd-mod-crypto
-    python3 python3-aiosmtpd python3-venv rclone rsync shellcheck sqlite3 strace stress-ng stunnel4 sudo
-    systemd unzip util-linux util-linux-extra valgrind zip zstd
+    python3 python3-aiosmtpd python3-venv rclone restic rsync shellcheck sqlite3 strace stress-ng stunnel4
+    sudo systemd unzip util-linux util-linux-extra valgrind zip zstd
 )
 # Chromium runs axe-core's accessibility rules on the dashboard. The fake Filecoin provider is built on
 # synapse-core and viem.

@@ -1,4 +1,4 @@
-//! Follows the laptop, server and NAS guides from a plain folder to its recovery.
+//! Follows the guides whose commands are marked as tested, from a plain folder to its recovery.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fs;
@@ -8,7 +8,8 @@ use rustix::fs::{FlockOperation, flock};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::support::{
-    Entry, PATIENCE, Receiver, S3Server, Sshd, World, detach, difference, run, snapshot, wait_until,
+    Entry, PATIENCE, Random, Receiver, S3Server, Sshd, World, detach, difference, run, snapshot,
+    wait_until,
 };
 
 pub(super) const SERVER_GUIDE: &str = include_str!("../../../src/docs/guide/server.md");
@@ -226,5 +227,71 @@ fn nas_guide_ends_in_a_recovery() {
     guide.step("cairn recover");
     guide.assert_files(&files);
     guide.step("cairn backend add");
+    guide.finish();
+}
+
+#[test]
+fn large_library_guide_exceeds_its_cache_and_ends_in_a_recovery() {
+    let world = World::mountable();
+    let page = include_str!("../../../src/docs/guide/large-library.md");
+    let blocks = tested_blocks(&world, page, &[("100GiB", "16MiB".to_owned())]);
+    let mut guide = Guide { world: &world, blocks, folder: "Library" };
+    let photos = world.make_dir("mnt/usb/library/holiday");
+    fs::write(photos.join("beach"), "sand").unwrap();
+    for seed in 0..5 {
+        let film = world.path(&format!("mnt/usb/library/film-{seed}"));
+        fs::write(film, Random::new(seed).bytes(8 << 20)).unwrap();
+    }
+
+    guide.step("cairn adopt");
+    guide.step("rsync");
+    guide.step("cairn cache keep");
+    wait_until("the cache is within its size", || {
+        let status = world.cairn(&["--json", "status", "Library"]).ok().json();
+        status["backends"][0]["used_bytes"].as_u64().unwrap() < 32 << 20
+    });
+    guide.wait_for_ok();
+
+    guide.lose_machine();
+    guide.step_at_terminal("cairn recover", 1);
+    world.run_ok("diff", &["-r", "mnt/usb/library", "Library"]);
+    guide.enable_schedules();
+    guide.finish();
+}
+
+#[test]
+fn moving_in_guide_copies_from_restic_and_rclone() {
+    let world = World::mountable();
+    world.make_dir("mnt/usb");
+    fs::write(world.path("password"), "seven herons").unwrap();
+    let restic = "restic --password-file password";
+    let shell = |script: &str| world.run_ok("sh", &["-ec", script]);
+    let back_up = |text: &str| {
+        fs::write(world.make_dir("notes").join("plan"), text).unwrap();
+        shell(&format!("{restic} -r mnt/usb/restic backup notes"));
+    };
+    shell(&format!("{restic} -r mnt/usb/restic init"));
+    back_up("earlier");
+    let earlier = shell("ls mnt/usb/restic/snapshots").trim().to_owned();
+    back_up("later");
+    fs::write(world.make_dir("remote").join("beach"), "sand").unwrap();
+
+    let page = include_str!("../../../src/docs/guide/moving-in.md");
+    let addresses = [
+        ("restic -r", format!("{restic} -r")),
+        ("1a2b3c4d", earlier),
+        ("dropbox:photos", world.text("remote")),
+    ];
+    let blocks = tested_blocks(&world, page, &addresses);
+    let mut guide = Guide { world: &world, blocks, folder: "Archive" };
+    for command in ["cairn adopt", "restore latest", "rclone copy", "cairn pin verify"] {
+        guide.step(command);
+    }
+
+    for (path, text) in
+        [("latest/notes/plan", "later"), ("2025/notes/plan", "earlier"), ("photos/beach", "sand")]
+    {
+        assert_eq!(fs::read_to_string(guide.path().join(path)).unwrap(), text);
+    }
     guide.finish();
 }
