@@ -184,8 +184,17 @@ static DOCUMENT: LazyLock<Value> = LazyLock::new(|| {
     // Strings and numbers always serialize.
     let mut document = serde_json::to_value(document).unwrap_or_default();
     describe_bodies(&mut document);
+    allow_overlap(&mut document["components"]["schemas"]["GcLocation"]);
     document
 });
+
+/// Lets a value match several variants of `schema`, as it can if one variant takes any fields.
+/// `utoipa` describes every enum with `oneOf`, which demands exactly one match.
+fn allow_overlap(schema: &mut Value) {
+    if let Some(variants) = schema.as_object_mut().and_then(|schema| schema.remove("oneOf")) {
+        schema["anyOf"] = variants;
+    }
+}
 
 fn add_security_schemes(components: &mut Components) {
     let bearer = Http::new(HttpAuthScheme::Bearer);

@@ -81,7 +81,8 @@ fn route_section(method: &str, path: &str, operation: &Value) -> Markup {
 
 /// Renders a named schema with its fields, and names the schemas whose fields it includes.
 fn schema_section(name: &str, schema: &Value) -> Markup {
-    let parts = ["allOf", "oneOf"].into_iter().filter_map(|key| schema[key].as_array()).flatten();
+    let compositions = ["allOf", "anyOf", "oneOf"];
+    let parts = compositions.into_iter().filter_map(|key| schema[key].as_array()).flatten();
     let included = parts.clone().filter(|part| part["$ref"].is_string());
     let objects = std::iter::once(schema).chain(parts);
     let fields = objects.filter_map(|object| object["properties"].as_object()).flatten();
