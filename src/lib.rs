@@ -46,7 +46,7 @@
 //! # Crates
 //!
 //! This crate has the daemon, the HTTP API and the command line. The layers below them are the
-//! crates `cairnfs-*`, which `src/docs/internals/architecture.md` describes. Their interfaces change
+//! crates `cairnfs-*`, which `src/docs/design/architecture.md` describes. Their interfaces change
 //! with every release, so use only what this crate exports.
 
 #![warn(missing_docs)]

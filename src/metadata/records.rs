@@ -239,7 +239,7 @@ pub struct ContentRecord {
     /// Bytes in all-zero leaves; see [`InodeRecord::holes`].
     pub holes: u64,
     /// Sorted numbers of the policies that apply. Empty means the volume's default policy. See
-    /// `src/docs/internals/replication.md`, "Policies".
+    /// `src/docs/design/replication.md`, "Policies".
     pub policies: Vec<u32>,
     /// Creation time in Unix seconds, or 0 if unknown.
     pub created_s: i64,

@@ -1,7 +1,7 @@
 //! Keeps replicas of file data and metadata on the backends.
 //!
 //! [`Replicator`] is the entry point. It works through a durable queue of the contents that lack
-//! replicas. `src/docs/internals/replication.md` describes the ordering and the guarantees.
+//! replicas. `src/docs/design/replication.md` describes the ordering and the guarantees.
 //!
 //! - [`Policy`] states which replicas are wanted, and [`Registry`] holds the open backends.
 //! - [`machine`] tracks backend health, compares desired and actual replicas, and orders the work

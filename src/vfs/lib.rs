@@ -11,7 +11,7 @@
 //! data of files that stay dirty.
 //!
 //! An operation that may wait runs in *steps*: each step either finishes it, or returns a future to
-//! await before the next step. `src/docs/internals/glossary.md` defines the other terms of this
+//! await before the next step. `src/docs/design/glossary.md` defines the other terms of this
 //! crate.
 //!
 //! # Invariants
